@@ -17,7 +17,7 @@ COPY --from=build /opt/tierd /opt/tierd
 ENV PATH=/opt/tierd/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ENV TIERD_DATA=/var/lib/tierd/data TIERD_STATE=/var/lib/tierd/state
 USER 10001:10001
-# pip succeeds even if the C module does not compile.
+# pip succeeds even if the modules do not compile.
 RUN python -m tierd.native
 # As PID 1, tierd would miss a SIGTERM while Python starts, and would not reap the children of a crashed tierer.
 ENTRYPOINT ["tini", "--", "tierd"]

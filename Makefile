@@ -13,7 +13,13 @@ CONSTRAINTS ?= constraints.txt
 RUNTIME := $(VENV)/.installed
 TEST := $(VENV)/.installed-test
 DEV := $(VENV)/.installed-dev
-C_SOURCES := $(wildcard tierd/native/*.[ch])
+# The modules that tierd/native/__init__.py lists, and their seeded tests.
+COMPILED := $(subst .,/,$(shell sed -n 's/^    "\(tierd\.[a-z_.]*\)",$$/\1/p' tierd/native/__init__.py))
+BINARIES := $(COMPILED:=.*.so) tierd/native/*.so
+COMPILED_TESTS := tests/storage/format/test_batch_walk.py tests/storage/format/test_records.py \
+	tests/storage/log/test_plain_runs.py tests/storage/fs/test_group_fsync.py tests/archive/wal/test_indexed_runs.py \
+	tests/archive/records/test_packed_reads.py tests/archive/records/test_shared_key_hashes.py \
+	tests/archive/key_index/test_hashes.py tests/tools/export/test_line_writer.py
 
 # Packages are installed without bytecode, which is faster. Python then caches the modules that are really imported.
 unexport PYTHONDONTWRITEBYTECODE
@@ -64,12 +70,12 @@ bench: $(DEV)
 # Python's own allocator would hide an overrun of a small object. The interpreter does not free everything at exit.
 fuzz-native: SANITIZED := $(abspath $(VENV))/sanitized
 fuzz-native: $(TEST)
-	mkdir -p $(SANITIZED)
-	gcc -O1 -g -shared -fPIC -fsanitize=address,undefined -fno-sanitize-recover=all -fvisibility=hidden \
-		-I"$$($(RUN) -c 'import sysconfig; print(sysconfig.get_path("include"))')" \
-		$(filter %.c,$(C_SOURCES)) -o $(SANITIZED)/_compiled.so
+	rm -rf $(SANITIZED)
+	CFLAGS="-g -fsanitize=address,undefined -fno-sanitize-recover=all" LDFLAGS="-fsanitize=address,undefined" \
+		$(RUN) -m pip install -q --no-compile --no-deps --target $(SANITIZED) .
 	LD_PRELOAD="$$(gcc -print-file-name=libasan.so) libstdc++.so.6" ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc \
-		TIERD_FUZZ_SCALE=$(FUZZ_SCALE) $(RUN) .ci/sanitized.py $(SANITIZED)/_compiled.so -q -s --timeout 7200 tests/native
+		TIERD_FUZZ_SCALE=$(FUZZ_SCALE) $(RUN) .ci/sanitized.py $(SANITIZED) -q -s --timeout 7200 -m "not e2e" \
+		$(COMPILED_TESTS)
 
 fuzz: fuzz-native
 	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_fuzzing.py tests/broker/test_fuzz.py \
@@ -95,12 +101,12 @@ $(RUNTIME): REQUIREMENT := .
 $(TEST): REQUIREMENT := .[test]
 $(DEV): REQUIREMENT := .[dev]
 $(DEV): INCLUDED := $(TEST)
-$(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(C_SOURCES)
+$(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(COMPILED:=.py) tierd/native/libc.pxd
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "tierd needs Python 3.15 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
-	rm -f tierd/native/*.so
+	rm -f $(BINARIES)
 	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -c $(CONSTRAINTS) -e '$(REQUIREMENT)'
 	touch $(sort $(RUNTIME) $(INCLUDED) $@)
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info *.deb tierd/native/*.so
+	rm -rf $(VENV) build dist *.egg-info *.deb $(BINARIES)

@@ -40,17 +40,17 @@ def main() -> None:
         check_wheel(wheel, files)
 
         venv.create("venv")
-        install(str(wheel), has_c_module=True)
+        install(str(wheel), is_compiled=True)
         run("venv/bin/tierd", "demo", "--mib", "16", "--dir", "demo")
         records = read_demo()
         require(bool(records), "the demo has archived nothing")
         check_missing_extras()
 
-        install(str(sdist), has_c_module=False)
-        require(read_demo() == records, "the Python code reads other records than the C module")
+        install(str(sdist), is_compiled=False)
+        require(read_demo() == records, "the uncompiled source reads other records than the wheel")
         run("venv/bin/tierd", "demo", "--mib", "16")
 
-        install(f"git+file://{work / 'source'}", has_c_module=True)
+        install(f"git+file://{work / 'source'}", is_compiled=True)
         require(read_demo() == records, "the installation from git reads other records than the wheel")
         check_second_build(work / "source")
     print("all checks have passed")
@@ -91,14 +91,14 @@ def compare(archive: Path, packed: set[str], expected: set[str]) -> None:
     require(not missing and not stray, f"{archive.name} lacks {missing}, and should not have {stray}")
 
 
-def install(source: str, *, has_c_module: bool) -> None:
+def install(source: str, *, is_compiled: bool) -> None:
     pip = (sys.executable, "-m", "pip", "--python", "venv/bin/python", "-qq")
     run(*pip, "uninstall", "-y", "tierd")
-    compiler = {} if has_c_module else {"CC": "/no/such/compiler"}
+    compiler = {} if is_compiled else {"CC": "/no/such/compiler"}
     run(*pip, "install", "--no-compile", "-c", str(ROOT / "constraints.txt"), source, env=os.environ | compiler)
-    reason = run("venv/bin/python", "-c", "from tierd import native; print(native.unavailable_reason or '', end='')")
-    print(f"{source}: {run('venv/bin/tierd', '--version').strip()}, C module: {reason or 'in use'}", flush=True)
-    require(has_c_module == (not reason), f"the C module should be {'in use' if has_c_module else 'absent'}")
+    reason = run("venv/bin/python", "-c", "from tierd import native; print(native.explain_uncompiled() or '', end='')")
+    print(f"{source}: {run('venv/bin/tierd', '--version').strip()}, {reason or 'compiled'}", flush=True)
+    require(is_compiled == (not reason), f"the modules should be {'compiled' if is_compiled else 'uncompiled'}")
     for name in DATA_FILES:
         require(Path("venv", name).exists(), f"{source} does not install {name}")
 
@@ -112,7 +112,7 @@ def check_second_build(checkout: Path) -> None:
     built = checkout / "build" / f"lib.{sysconfig.get_platform()}-{sys.implementation.cache_tag}" / "tierd"
     built.mkdir(parents=True)
     (built / "removed.py").touch()
-    install(str(checkout), has_c_module=False)
+    install(str(checkout), is_compiled=False)
     require((built / "api.py").exists(), f"setuptools no longer builds in {built}")
     require(not list(Path("venv").glob("lib/*/site-packages/tierd/removed.py")), "a removed module was installed")
 

@@ -1,17 +1,14 @@
-"""`sanitized.py MODULE ARGUMENTS...`: runs pytest with another build of the C module, which `make fuzz` has made."""
+"""`sanitized.py DIRECTORY ARGUMENTS...`: runs pytest with the copy of tierd that `make fuzz` has built there."""
 
 import sys
-from importlib.util import module_from_spec, spec_from_file_location
 
 import pytest
 
 if __name__ == "__main__":
-    spec = spec_from_file_location("tierd.native._compiled", sys.argv[1])
-    sys.modules[spec.name] = module = module_from_spec(spec)
-    spec.loader.exec_module(module)
+    sys.path.insert(0, sys.argv[1])
 
-    from tierd import native
+    from tierd import native  # pytest later puts the checkout first
 
-    if native.compiled is not module:
-        sys.exit(f"the sanitized module is not in use: {native.unavailable_reason}")
+    if not native.__file__.startswith(sys.argv[1]) or native.explain_uncompiled():
+        sys.exit(f"the sanitized modules are not in use: {native.explain_uncompiled() or native.__file__}")
     sys.exit(pytest.main(sys.argv[2:]))

@@ -1,11 +1,19 @@
 """tierd stores Kafka-format logs on local disk and uploads them to S3-compatible storage."""
 
+import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tierd.api import open_archive as open_archive
 
 __version__ = "0.4.0"
+
+# Python would load a compiled module even if it is disabled, or in a checkout older than its source.
+if os.environ.get("TIERD_NO_EXTENSIONS") or os.path.exists(os.path.join(os.path.dirname(__file__), "..", ".git")):
+    from tierd.native import SourceFinder
+
+    sys.meta_path.insert(0, SourceFinder)
 
 
 def __getattr__(name: str) -> Any:
@@ -19,4 +27,4 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     """List `open_archive` before its first use, and leave out what this module imports for itself."""
-    return sorted({*globals(), "open_archive"} - {"Any", "TYPE_CHECKING"})
+    return sorted({*globals(), "open_archive"} - {"Any", "SourceFinder", "TYPE_CHECKING", "native", "os", "sys"})

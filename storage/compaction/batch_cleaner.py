@@ -3,9 +3,14 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from tierd.storage.compaction.key_extraction import extract_keys
 from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw_records import RawRecord, decompress_payload, parse_raw_records, records_at
+from tierd.storage.compaction.raw_records import (
+    RawRecord,
+    decompress_payload,
+    extract_keys,
+    parse_raw_records,
+    records_at,
+)
 from tierd.storage.compaction.retained_records import RetainedRecords, locate_retained_records
 from tierd.storage.compaction.transaction_tracker import TransactionTracker
 from tierd.storage.format import int64

@@ -12,9 +12,8 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.storage.compaction.batch_cleaner import BatchCleaner, CleaningRules
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
-from tierd.storage.compaction.key_extraction import extract_keys
 from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw_records import decompress_payload, parse_raw_records
+from tierd.storage.compaction.raw_records import decompress_payload, extract_keys, parse_raw_records
 from tierd.storage.compaction.segment_grouping import SizedSegment, group_segments
 from tierd.storage.compaction.segment_writer import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
 from tierd.storage.compaction.transaction_tracker import TransactionTracker

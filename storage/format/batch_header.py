@@ -15,9 +15,9 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.offset_index import MAX_RELATIVE
 
-_HEADER = struct.Struct(">qiibIhiqqqhii")
+HEADER = struct.Struct(">qiibIhiqqqhii")
 HEADER_BYTES = 61
-assert _HEADER.size == HEADER_BYTES
+assert HEADER.size == HEADER_BYTES
 _CRC = struct.Struct(">I")
 _LENGTH = struct.Struct(">i")
 _FRAME = struct.Struct(">qi4xb")  # offset, length, magic: at the same positions in every format
@@ -137,7 +137,7 @@ def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader
     """
     try:
         base, length, epoch, magic, crc, attributes, delta, first_ms, max_ms, pid, pepoch, sequence, count = (
-            _HEADER.unpack_from(buf, position)
+            HEADER.unpack_from(buf, position)
         )
     except struct.error:
         return _parse_legacy_header(buf, position, where)
@@ -190,7 +190,7 @@ def refuse_unknown_format(head: Buffer, where: str, position: int, left_bytes: i
 
 def encode_header(header: BatchHeader) -> bytes:
     """Encode *header* as 61 bytes without recomputing its CRC."""
-    return _HEADER.pack(
+    return HEADER.pack(
         header.base_offset,
         header.size_bytes - LENGTH_END,
         header.leader_epoch,

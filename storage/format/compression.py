@@ -4,6 +4,7 @@ Data is decompressed in bounded chunks, so that a small malicious batch cannot e
 accepts concatenated frames. Truncated or corrupt input raises CorruptFile.
 """
 
+import threading
 import zlib
 from collections.abc import Buffer, Callable, Iterator
 from enum import IntEnum
@@ -62,6 +63,9 @@ CHUNK_BYTES = 256 * 1024
 """The maximum size of a decompressed chunk. A snappy block can be larger, because it cannot be split."""
 LIMIT_BYTES = 256 * 1024 * 1024
 """The default limit of `decompress`. Kafka's default request limit is 100 MiB."""
+MAX_WHOLE_BYTES = 8 * 1024 * 1024 - 4096
+"""The limit of `decompress_whole`: just below the size from which malloc maps new pages for every buffer
+(tierd/cli/common/allocator.py)."""
 
 _ZSTD_WINDOW_BYTES = 128 * 1024 * 1024  # the largest window that the zstd tools and Kafka accept
 _GZIP_WBITS = 31
@@ -71,6 +75,7 @@ _XERIAL_BLOCK_BYTES = 32 * 1024
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _XXH32_PRIMES = (2654435761, 2246822519, 3266489917, 668265263, 374761393)
 _U32_MASK = 0xFFFFFFFF
+_LZ4_MAX_RATIO = 255
 _SNAPPY_MAX_RATIO = 64
 """A 3-byte snappy copy yields at most 64 bytes, so a block that declares a higher ratio is corrupt."""
 
@@ -89,6 +94,36 @@ class _DecodeError(Exception):
     """A decoding error, to which `decompress_chunks` adds the file and position."""
 
 
+_LIBRARY_ERRORS = (_DecodeError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError, RuntimeError)
+"""lz4 raises a plain RuntimeError for broken frames."""
+
+
+class _ThreadContexts(threading.local):
+    """Creating a context takes longer than decompressing a small batch."""
+
+    zstd: zstandard.ZstdDecompressor | None = None
+    lz4: object = None
+
+
+_contexts = _ThreadContexts()
+
+
+def decompress_whole(codec: int, data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+    """Decompress the usual payload, a single frame, in one step. This is much faster than chunks for a small batch.
+
+    Return None if *data* is anything else or corrupt, or exceeds *limit_bytes* before or after decompression. Then
+    `decompress_chunks` decodes or reports it. *limit_bytes* must be positive, and is reduced to MAX_WHOLE_BYTES.
+    """
+    if limit_bytes > MAX_WHOLE_BYTES:
+        limit_bytes = MAX_WHOLE_BYTES
+    if len(data) > limit_bytes or codec > len(_WHOLE_DECODERS):
+        return None
+    try:
+        return _WHOLE_DECODERS[codec - 1](data, limit_bytes) if codec else data
+    except _LIBRARY_ERRORS:
+        return None
+
+
 def decompress_chunks(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iterator[Buffer]:
     """Yield the decompressed chunks of *data*. Raises CorruptFile, which reports *where* and *position*."""
     if codec == Codec.NONE:
@@ -99,8 +134,7 @@ def decompress_chunks(codec: int, data: Buffer, where: str = "", position: int =
         raise CorruptFile(where, position, f"unknown compression codec {codec}")
     try:
         yield from decode(memoryview(data))
-    except (_DecodeError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError, RuntimeError) as error:
-        # lz4 raises a plain RuntimeError for broken frames
+    except _LIBRARY_ERRORS as error:
         raise CorruptFile(where, position, f"corrupt {Codec(codec).name.lower()} data: {error}") from error
 
 
@@ -110,6 +144,8 @@ def decompress(
     """Decompress *data*. Raise CorruptFile if it is corrupt or the result exceeds *limit_bytes*."""
     if codec == Codec.NONE and memoryview(data).nbytes <= limit_bytes:
         return bytes(data)
+    if codec > 0 and limit_bytes > 0 and (plain := decompress_whole(codec, memoryview(data), limit_bytes)) is not None:
+        return bytes(plain)
     out = bytearray()
     for chunk in decompress_chunks(codec, data, where, position):
         out += chunk
@@ -184,11 +220,32 @@ def _decode_gzip(data: memoryview) -> Iterator[Buffer]:
         rest = member.unused_data
 
 
+def _decode_whole_gzip(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+    member = zlib.decompressobj(_GZIP_WBITS)
+    plain = member.decompress(data, limit_bytes)
+    return plain if member.eof and not member.unused_data else None
+
+
 def _decode_snappy(data: memoryview) -> Iterator[Buffer]:
+    return map(_snappy_block, _split_snappy(data))
+
+
+def _decode_whole_snappy(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+    plain = []
+    has_one_block = data[:20] == _XERIAL_HEADER + max(len(data) - 20, 1).to_bytes(4)
+    for block in (data[20:],) if has_one_block else _split_snappy(data):
+        if (limit_bytes := limit_bytes - cramjam.snappy.decompress_raw_len(block)) < 0:
+            return None
+        plain.append(cramjam.snappy.decompress_raw(block))
+    return memoryview(plain[0]) if len(plain) == 1 else b"".join(plain)
+
+
+def _split_snappy(data: memoryview) -> Iterator[memoryview]:
+    """Yield the blocks. Java clients wrap them in xerial's framing."""
     if data[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC:
-        yield _snappy_block(data)
+        yield data
         return
-    at = 0
+    at = len(_XERIAL_HEADER)
     while at < data.nbytes:
         if data[at : at + len(_XERIAL_MAGIC)] == _XERIAL_MAGIC:  # streams may be concatenated
             at += len(_XERIAL_HEADER)
@@ -197,7 +254,7 @@ def _decode_snappy(data: memoryview) -> Iterator[Buffer]:
         at += 4
         if at + size > data.nbytes or not size:
             raise _DecodeError("the stream is truncated")
-        yield _snappy_block(data[at : at + size])
+        yield data[at : at + size]
         at += size
     if at != data.nbytes:
         raise _DecodeError("the stream header is truncated")
@@ -228,6 +285,18 @@ def _decode_lz4(data: memoryview) -> Iterator[Buffer]:
         rest = frame.unused_data
 
 
+def _decode_whole_lz4(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+    context, _contexts.lz4 = _contexts.lz4 or lz4.frame.create_decompression_context(), None
+    plain: bytes
+    plain, read_bytes, is_complete = lz4.frame.decompress_chunk(
+        context, data, min(limit_bytes, _LZ4_MAX_RATIO * len(data))
+    )
+    if not is_complete:
+        return None
+    _contexts.lz4 = context  # only the end of a frame resets it
+    return plain if read_bytes == len(data) else None
+
+
 def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
     unpacker = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES)
     at = 0
@@ -240,6 +309,31 @@ def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
             while piece := reader.read(CHUNK_BYTES):
                 yield piece
         at = stop
+
+
+def _decode_whole_zstd(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+    frame = zstandard.get_frame_parameters(data)
+    if frame.content_size == zstandard.CONTENTSIZE_UNKNOWN:
+        if zstd_frame_end(data, 0) != len(data):  # the library would ignore further bytes
+            return None
+    elif not 0 < frame.content_size <= limit_bytes:
+        return None
+    if (unpacker := _contexts.zstd) is None:
+        unpacker = _contexts.zstd = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES)
+    # One step may overlook a match that reaches beyond the window, so it is used only for data that fits into that.
+    max_bytes = min(limit_bytes, frame.window_size)
+    if frame.window_size <= _ZSTD_WINDOW_BYTES and not max_bytes < frame.content_size <= limit_bytes:
+        try:
+            return unpacker.decompress(data, max_bytes, False, False)
+        except zstandard.ZstdError:
+            if max_bytes == limit_bytes:
+                return None
+    chunks = []
+    for chunk in _decode_zstd(data):
+        if (limit_bytes := limit_bytes - memoryview(chunk).nbytes) < 0:
+            return None
+        chunks.append(chunk)
+    return b"".join(chunks)
 
 
 def _encode_xerial(data: memoryview) -> bytes:
@@ -258,3 +352,4 @@ _DECODERS: dict[int, Callable[[memoryview], Iterator[Buffer]]] = {
     Codec.LZ4: _decode_lz4,
     Codec.ZSTD: _decode_zstd,
 }
+_WHOLE_DECODERS = (_decode_whole_gzip, _decode_whole_snappy, _decode_whole_lz4, _decode_whole_zstd)

@@ -10,6 +10,7 @@ from tierd.storage.format import int64, varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks
 from tierd.storage.format.legacy_messages import iter_messages
+from tierd.storage.format.record_walk import RecordCursor, explain
 
 
 @dataclass(slots=True)
@@ -44,16 +45,16 @@ def iter_records(
 
 
 def _iter_uncompressed(payload: memoryview, header: BatchHeader, where: str) -> Iterator[Record]:
-    at = 0
+    cursor, at = RecordCursor(payload), 0
     for _ in range(header.count):
         try:
             length, start = varint.decode(payload, at, varint.INT_BYTES)
             stop = start + length
             if length < 0 or stop > payload.nbytes:
                 raise CorruptFile(where, HEADER_BYTES + at, f"a record of {length} bytes does not fit its batch")
-            record = _parse(payload, start, stop, header)
+            record = _decode(cursor, start, stop, header)
         except (IndexError, ValueError) as error:
-            raise CorruptFile(where, HEADER_BYTES + at, f"invalid record: {error}") from error
+            raise CorruptFile(where, HEADER_BYTES + at, f"invalid record: {explain(error)}") from error
         yield record
         at = stop
     if at != payload.nbytes:
@@ -67,6 +68,7 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
     need = 1
     for chunk in decompress_chunks(header.codec, payload, where):
         buffer += chunk
+        cursor = RecordCursor(buffer)
         while left and len(buffer) - at >= need:
             try:
                 length, start = varint.decode(buffer, at, varint.INT_BYTES)
@@ -81,61 +83,27 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
             if len(buffer) - at < need:
                 break
             try:
-                record = _parse(buffer, start, start + length, header)
+                record = _decode(cursor, start, start + length, header)
             except (IndexError, ValueError) as error:
-                raise CorruptFile(where, 0, f"invalid record: {error}") from error
+                raise CorruptFile(where, 0, f"invalid record: {explain(error)}") from error
             yield record
             left -= 1
             at += need
             need = 1
         if not left and at < len(buffer):
             raise CorruptFile(where, 0, f"extra bytes after {counted(header.count, 'record')}")
-        del buffer[:at]
+        del cursor, buffer[:at]  # the cursor would keep the buffer from shrinking
         at = 0
     if left:
         reason = f"found {counted(header.count - left, 'record')}, but the header declares {header.count}"
         raise CorruptFile(where, 0, reason)
 
 
-def _parse(buf: memoryview | bytearray, position: int, stop: int, header: BatchHeader) -> Record:
-    """Parse the record whose body is [position, stop). Raises IndexError or ValueError."""
-    time_delta, at = varint.decode(buf, position + 1)  # skip the unused attributes byte
-    offset_delta, at = varint.decode(buf, at, varint.INT_BYTES)
-    key, at = _read_field(buf, at, stop)
-    value, at = _read_field(buf, at, stop)
-    count, at = varint.decode(buf, at, varint.INT_BYTES)
-    headers: tuple[tuple[str, bytes | None], ...] = ()
-    if count:
-        headers, at = _headers(buf, at, stop, count)
-    if at != stop:
-        raise ValueError(f"its length differs from that of its fields by {stop - at} bytes")
+def _decode(cursor: RecordCursor, start: int, stop: int, header: BatchHeader) -> Record:
+    """Decode the record whose body is [start, stop). Raises IndexError or ValueError."""
+    offset_delta, time_delta, key, value, headers = cursor.decode_body(start, stop)
     timestamp_ms = header.max_timestamp_ms if header.log_append_time else header.base_timestamp_ms + time_delta
     return Record(header.base_offset + offset_delta, int64.wrap(timestamp_ms), key, value, headers)
-
-
-def _headers(
-    buf: memoryview | bytearray, position: int, stop: int, count: int
-) -> tuple[tuple[tuple[str, bytes | None], ...], int]:
-    if not 0 <= count <= stop - position:
-        raise ValueError(f"invalid header count {count}")
-    headers: list[tuple[str, bytes | None]] = []
-    for _ in range(count):
-        name, position = _read_field(buf, position, stop)
-        if name is None:
-            raise ValueError("a header without a name")
-        value, position = _read_field(buf, position, stop)
-        headers.append((name.decode("utf-8", "surrogateescape"), value))
-    return tuple(headers), position
-
-
-def _read_field(buf: memoryview | bytearray, position: int, stop: int) -> tuple[bytes | None, int]:
-    length, position = varint.decode(buf, position, varint.INT_BYTES)
-    if length == -1:
-        return None, position
-    end = position + length
-    if length < 0 or end > stop:
-        raise ValueError(f"invalid field length {length}")
-    return bytes(buf[position:end]), end
 
 
 def encode_records(records: Iterable[Record], base_offset: int, base_timestamp_ms: int) -> bytes:

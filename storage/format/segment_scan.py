@@ -3,7 +3,6 @@
 import os
 from collections.abc import Buffer, Callable, Iterator
 
-from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch_header import (
@@ -65,8 +64,7 @@ class SegmentScan:
             self.good_bytes = position + header.size_bytes
             self.next_offset = header.next_offset
             yield position, header
-            if native.compiled is not None:
-                yield from self._walk_window()
+            yield from self._walk_window()
 
     def _walk_window(self) -> Iterator[tuple[int, BatchHeader]]:
         """Yield the following valid v2 batches that are completely inside the buffer."""

@@ -1,16 +1,12 @@
-"""Finds the smallest record timestamp of a segment. Batch headers have only the first and the largest one. No I/O.
-
-Records are skipped by their length. A timestamp delta is decoded only if it is negative, which the low bit of its first
-byte shows.
-"""
+"""Finds the smallest record timestamp of a segment. Batch headers have only the first and the largest one. No I/O."""
 
 from collections.abc import Buffer, Iterable, Iterator
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format import varint
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader
-from tierd.storage.format.batch_walk import BatchSummary, summarize_batches, summarize_records
-from tierd.storage.format.compression import decompress_chunks
+from tierd.storage.format.batch_walk import COMPRESSED_BATCH_WORK, RECORD_WORK, BatchSummary, summarize_batches
+from tierd.storage.format.compression import decompress_chunks, decompress_whole
+from tierd.storage.format.record_walk import RecordCursor
 from tierd.storage.format.records import iter_records
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
@@ -19,16 +15,9 @@ MAX_BATCH_BYTES = 8 * 1024 * 1024
 # Work is counted in units of one decompressed byte, which takes roughly a nanosecond.
 _WORK_PER_STORED_BYTE = 32
 _INITIAL_WORK = 64 * 1024 * 1024
-_RECORD_WORK = 128
 _LEGACY_RECORD_WORK = 1024
-_COMPRESSED_BATCH_WORK = 16_384
 
 _ABOVE_ANY_MS = 2**63
-_INVALID_STEP = 2**62
-"""Skipping this far moves past the end of any batch."""
-_ONE_BYTE_STEPS = [_INVALID_STEP if low & 1 else 1 + (low >> 1) for low in range(0x80)]
-_LOW_BYTE_STEPS = [_INVALID_STEP if low & 1 else 2 + ((low & 0x7F) >> 1) for low in range(0x100)]
-"""The size of a record by the first byte of its length. A second byte adds 64 times its value."""
 
 
 class _WorkLimitError(Exception):
@@ -38,8 +27,7 @@ class _WorkLimitError(Exception):
 class SmallestTimestampScan:
     """Accumulates the smallest timestamp of a segment's data records. Bad records never raise.
 
-    The work is limited in proportion to the stored bytes, so the result depends only on the segment's content and on
-    the C module. With it, batches need less work, and fewer segments reach the limit.
+    The work is limited in proportion to the stored bytes, so the result depends only on the segment's content.
     """
 
     def __init__(self) -> None:
@@ -94,17 +82,15 @@ class SmallestTimestampScan:
         return run
 
     def _read_batch(self, header: BatchHeader, batch: memoryview) -> int:
-        if (records := summarize_records(batch, header, MAX_BATCH_BYTES)) is not None:
-            self._add_work(records.work)
-            return records.smallest_ms
-        self._add_work(_RECORD_WORK * header.count)
+        self._add_work(RECORD_WORK * header.count)
         payload = batch[HEADER_BYTES:]
         chunks = self._decompress(header.codec, payload) if header.codec else (payload,)
         return header.base_timestamp_ms + _find_smallest_delta(chunks, header.count)
 
     def _decompress(self, codec: int, payload: memoryview) -> Iterator[Buffer]:
-        self._add_work(_COMPRESSED_BATCH_WORK)
-        for chunk in decompress_chunks(codec, payload):
+        self._add_work(COMPRESSED_BATCH_WORK)
+        plain = decompress_whole(codec, payload, MAX_BATCH_BYTES)
+        for chunk in decompress_chunks(codec, payload) if plain is None else (plain,):
             self._add_work(memoryview(chunk).nbytes)
             yield chunk
 
@@ -132,41 +118,10 @@ def _find_smallest_delta(chunks: Iterable[Buffer], count: int) -> int:
     data, at, smallest = b"", 0, _ABOVE_ANY_MS
     for chunk in chunks:
         data, at = data[at:] + chunk, max(at - len(data), 0)
-        at, count, smallest = _skip_records(data, at, count, smallest)
+        at, count, delta = RecordCursor(data).scan_timestamps(at, len(data), count)
+        smallest = min(smallest, delta)
         if not count and at < len(data):
             break
     if count or at != len(data):
         raise ValueError("the records do not match the size of their batch")
     return smallest
-
-
-def _skip_records(data: bytes, at: int, count: int, smallest: int) -> tuple[int, int, int]:
-    """Skip up to *count* records from *at*, until one has its timestamp outside *data*.
-
-    Return the position and count of the remaining records, and the new smallest delta. Raises ValueError.
-    """
-    decode, one_byte_steps, low_byte_steps = varint.decode, _ONE_BYTE_STEPS, _LOW_BYTE_STEPS
-    left = count
-    try:
-        # The first delta is 0, except after compaction. Until one is at most 0, positive ones matter too.
-        while left and smallest > 0:
-            length, start = decode(data, at, varint.INT_BYTES)
-            smallest = min(smallest, decode(data, start + 1)[0])
-            at, left = start + length if length >= 0 else _INVALID_STEP, left - 1
-        for left in range(left, 0, -1):  # noqa: B007, B020 - the handler needs it
-            if (low := data[at]) < 0x80:
-                if data[at + 2] & 1 and (delta := decode(data, at + 2)[0]) < smallest:
-                    smallest = delta
-                at += one_byte_steps[low]
-            elif (high := data[at + 1]) < 0x80:
-                if data[at + 3] & 1 and (delta := decode(data, at + 3)[0]) < smallest:
-                    smallest = delta
-                at += low_byte_steps[low] + 64 * high
-            else:
-                length, start = decode(data, at, varint.INT_BYTES)
-                if data[start + 1] & 1 and (delta := decode(data, start + 1)[0]) < smallest:
-                    smallest = delta
-                at = start + length if length >= 0 else _INVALID_STEP
-    except IndexError:
-        return at, left, smallest
-    return at, 0, smallest

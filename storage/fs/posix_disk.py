@@ -7,10 +7,10 @@ from collections.abc import Buffer, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tierd import native
 from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull
 from tierd.base.files import path_exists
+from tierd.storage.fs import group_fsync
 from tierd.storage.fs.disk_space import measure_disk_space
 from tierd.storage.fs.file_modes import choose_directory_mode, choose_file_mode
 
@@ -109,10 +109,9 @@ class PosixDisk:
 
         It does not use `syncfs`, which waits for other programs' data and reports no errors before Linux 5.8.
         """
-        if native.compiled is None:
+        if not group_fsync.IS_AVAILABLE:
             return fsync_each(self, paths)
-        failed = native.compiled.fsync_files(tuple(paths))
-        return {paths[at]: _create_error(paths[at], code) for at, code in failed}
+        return {path: _create_error(path, code) for path, code in group_fsync.fsync_files(paths).items()}
 
     def fsync_dir(self, path: Path) -> None:
         self._fsync(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

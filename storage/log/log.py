@@ -20,7 +20,8 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, StorageFailed, TransactionRefused
 from tierd.storage.format.batch import ControlType, assign_offset_and_epoch, encode_control_batch
-from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, BatchHeader
+from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, BatchHeader, parse_header
+from tierd.storage.format.batch_walk import IndexedRun
 from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
 from tierd.storage.format.offset_index import MAX_RELATIVE
@@ -48,7 +49,6 @@ from tierd.storage.recovery.log_loader import LoadedLog
 from tierd.storage.recovery.segment_recovery import Truncation
 from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
-from tierd.storage.segment.plain_run import PlainRun
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
@@ -770,13 +770,13 @@ class Log:
         self._update_last_stable()
         self._update_visible_offsets()
 
-    def _append_plain_run(self, batches: memoryview, run: PlainRun) -> None:
+    def _append_plain_run(self, batches: memoryview, run: IndexedRun) -> None:
         """Like `_append_fetched`, for batches that were prepared for the end of the active segment."""
         active, now_ms = self._segments.active, self._context.clock.now_ms()
         self._write(active, batches)
         active.note_run(run, now_ms)
-        for header in run.list_last_headers(batches):
-            self._producers.update(header, now_ms)
+        for position in run.producer_batches:
+            self._producers.update(parse_header(batches, position), now_ms)
         self.log_end = run.next_offset
         self._update_last_stable()
         self._update_visible_offsets()

@@ -21,11 +21,10 @@ from tierd.storage.format.batch_header import (
     check_crc,
     parse_header,
 )
-from tierd.storage.format.batch_walk import walk_headers
+from tierd.storage.format.batch_walk import prepare_plain_run, walk_headers
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.log.log import Log
 from tierd.storage.log.missing_markers import FetchedBatch, MarkerPlan, SubstituteMarker, settle_outcomes
-from tierd.storage.segment.plain_run import prepare_plain_run
 from tierd.storage.state.fetched_outcomes import FetchedOutcome, Transaction, is_mirrored
 
 log = logging.getLogger(__name__)
@@ -147,7 +146,7 @@ class MirrorAppender:
         assert active.builder is not None
         run = prepare_plain_run(
             records,
-            active.builder,
+            active.builder.state,
             offset=target.log_end,
             position=active.size_bytes,
             epoch=target.leader_epoch,

@@ -5,23 +5,22 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Final, Protocol
 
-from tierd import native
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.errors import InvalidRecord, InvalidTimestamp, RecordError
-from tierd.storage.format.batch_header import LOG_APPEND_TIME, BatchHeader, parse_header
-from tierd.storage.format.batch_walk import summarize_records
-from tierd.storage.format.compression import LIMIT_BYTES, Codec
+from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, BatchHeader, parse_header
+from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_whole
+from tierd.storage.format.record_walk import IS_COMPILED, RecordCursor
 from tierd.storage.format.records import iter_records
 
 MAX_INLINE_RECORDS: Final = 200
 MAX_INLINE_BYTES: Final = 64 * 1024
-"""The limits of inline validation in Python. The second also applies to compressed batches in the C module."""
+"""The limits of inline validation without compiled modules. With them, the second applies to compressed batches."""
 _MAX_INLINE_HEADERS: Final = 2000
 _MAX_INLINE_PLAIN_BYTES: Final = 1024 * 1024
 _MAX_INLINE_RATIO: Final = 16
-"""The C module validates any number of records inline, up to this size and compression ratio."""
+"""The compiled parser validates any number of records inline, up to this size and compression ratio."""
 _MAX_RECHECKED_BYTES: Final = 4096
-"""If the C module does not accept a batch, Python finds the reason inline only for a small, uncompressed one."""
+"""If `_accept` does not accept a batch, `_validate` finds the reason inline only for a small, uncompressed one."""
 _MAX_INLINE_RECORD_BYTES: Final = 16 * 1024
 """A larger compressed record is not validated inline, because a few bytes can expand enormously."""
 _NO_TIMESTAMP: Final = -1
@@ -89,7 +88,7 @@ def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks)
 def validate_records_inline(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
     """Validate the records within the limits of ENGINE.md, "Append". Otherwise raise ValidationDeferred."""
     is_compressed, size_bytes = header.codec != Codec.NONE, header.size_bytes
-    if native.compiled is not None and not (is_compressed and size_bytes > MAX_INLINE_BYTES):
+    if IS_COMPILED and not (is_compressed and size_bytes > MAX_INLINE_BYTES):
         limit_bytes = min(max(MAX_INLINE_BYTES, _MAX_INLINE_RATIO * size_bytes), _MAX_INLINE_PLAIN_BYTES)
         if (result := _accept(batch, header, look, limit_bytes)) is not None:
             return result
@@ -111,8 +110,11 @@ def validate_batch_bytes(batch: memoryview, look: RecordChecks) -> ValidationRes
 
 
 def _accept(batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int) -> ValidationResult | None:
-    """Return the result if the C module finds that all records pass. Otherwise `_validate` must decide."""
-    records = summarize_records(batch, header, limit_bytes)
+    """Return the result if all records pass within *limit_bytes*. Otherwise `_validate` must decide."""
+    payload = batch[HEADER_BYTES : header.size_bytes]
+    if header.is_legacy or (plain := decompress_whole(header.codec, payload, limit_bytes)) is None:
+        return None
+    records = RecordCursor(plain).summarize(header.count, header.base_timestamp_ms)
     if records is None or not records.is_dense or (checks.keys and not records.has_keys):
         return None
     min_ms, max_ms = checks.between_ms or (-inf, inf)

@@ -21,9 +21,9 @@ from tierd.storage.format.txn_index import ENTRY_BYTES as TXN_ENTRY_BYTES
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
-from tierd.storage.segment.plain_run import PlainRun
 from tierd.storage.segment.sparse_index import IndexBuilder, OffsetEntries, TimeEntries, preallocated_index_bytes
 from tierd.storage.view import SegmentView
+lazy from tierd.storage.format.batch_walk import IndexedRun
 
 _MAX_HINTS = 64
 
@@ -155,10 +155,10 @@ class Segment:
         )
         self._note_append(header.size_bytes, now_ms)
 
-    def note_run(self, run: PlainRun, now_ms: int) -> None:
+    def note_run(self, run: IndexedRun, now_ms: int) -> None:
         """Like `note`, for batches whose index entries are already built."""
         assert self.builder is not None
-        run.extend_indexes(self.builder)
+        self.builder.note_run(run)
         self._note_append(run.size_bytes, now_ms)
 
     def _note_append(self, size_bytes: int, now_ms: int) -> None:

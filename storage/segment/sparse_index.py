@@ -14,6 +14,7 @@ from tierd.base.text import counted
 from tierd.storage.format.batch_header import NO_TIMESTAMP
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_ENTRY_BYTES
+lazy from tierd.storage.format.batch_walk import IndexedRun, IndexState
 
 _U32 = "I"
 _I64 = "q"
@@ -214,6 +215,22 @@ class IndexBuilder:
             self.note_time()
             self.since_bytes = 0
         self.since_bytes += size_bytes
+
+    @property
+    def state(self) -> IndexState:
+        """What the loops of `batch_walk` need to index a whole run."""
+        indexed_ms = self.times.timestamps[-1] if self.times.timestamps else NO_TIMESTAMP
+        return IndexState(self.offsets.base, self.since_bytes, self.max_timestamp_ms, self.max_offset, indexed_ms)
+
+    def note_run(self, run: IndexedRun) -> None:
+        """Add the batches of a non-empty *run*, which was indexed from the current `state`."""
+        self.offsets.relatives += run.offset_entries[0]
+        self.offsets.positions += run.offset_entries[1]
+        self.times.timestamps += run.time_entries[0]
+        self.times.offsets += run.time_entries[1]
+        _, self.since_bytes, self.max_timestamp_ms, self.max_offset, _ = run.state
+        if self.first_timestamp_ms is None:
+            self.first_timestamp_ms = run.first_timestamp_ms
 
     def note_time(self) -> None:
         """Add a time entry for the current maximum if it has none. Also called when the segment is closed."""

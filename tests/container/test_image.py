@@ -60,7 +60,7 @@ def check_contents(pod):
     assert f"\nCapEff:\t{0:016}\n" in status
     pod.run_program("python", "-c", f"import {EXTRAS}")
     pod.run_program("sh", "-c", "test ! -e /etc/machine-id && ! command -v gcc")
-    assert "records are decoded by the C module" in pod.exec("doctor", "--all")
+    assert "records are decoded by compiled modules" in pod.exec("doctor", "--all")
     # The example makes the root file system read-only.
     owned = pod.run_program("sh", "-c", "find / -xdev ! -readable -prune -o -user 10001 -print")
     assert [path for path in owned.splitlines() if not path.startswith(("/var/lib/tierd", "/tmp/"))] == []

@@ -1,69 +1,66 @@
-"""The optional C extension module, which handles records, batches and files without running Python code for each.
+"""Lists the modules that Cython compiles, and decides whether each runs as a binary or as its source.
 
-The Python code is the reference. A compiled function handles only input that is plainly valid, and otherwise leaves it
-to the Python code, so both report the same errors. Callers read `native.compiled` when they run, so that a test can
-replace it with None.
+They are ordinary Python with the types of Cython's pure Python mode. setup.py puts each binary next to its source, and
+Python prefers it. Without a compiler, the source runs: reads, uploads, compaction and key indexing are then slower.
 
-Message formats v0 and v1, and batches of about 8 MiB or more when decompressed, are always left to the Python code.
-Without the module, reads, compaction and key indexing are slower, and a produced batch with tens of thousands of
-headers delays the requests of other clients.
+Rules for these modules:
+
+- Indexing is checked, but a negative index does not count from the end. `//` and `%` need operands that are not
+  negative. No result may depend on an integer wrapping around.
+- Where Python has no fast way to copy or compare bytes, an `if cython.compiled` block calls a function of `libc.pxd`,
+  after the length has been checked. A few loops over bytes check their whole range first, and then use pointers.
+- A C function needs `exceptval`. Otherwise each call is followed by a slow check for an exception.
+- Cython reads `except A, B:` as Python 2 did, so several exceptions need a constant.
+- Compiled code does not let other threads run, so a long loop releases the GIL.
+- A function is compiled only into the loops of its own module, which is why those loops are next to their cursor.
 """
 
 import os
-from functools import cache
-from importlib import import_module
-from importlib.util import find_spec
-from pathlib import Path
-from types import ModuleType
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, SourceFileLoader
 
 DISABLING_VARIABLE = "TIERD_NO_EXTENSIONS"
-_CODEC_LIBRARIES = {
-    "gzip": (1, "zlib", "libz.so.1"),
-    "lz4": (3, "lz4.frame._frame", "liblz4.so.1"),
-    "zstd": (4, "zstandard._cffi", "libzstd.so.1"),
-}
-"""Each codec's number, the Python extension that contains or links its C library, and the system's library."""
-_GLOBAL_LIBRARIES = ""
+MODULES = (
+    "tierd.storage.format.record_walk",
+    "tierd.storage.format.batch_walk",
+    "tierd.archive.records.packed_records",
+    "tierd.tools.export.line_writer",
+    "tierd.archive.key_index.hashes",
+    "tierd.archive.records.shared_keys",
+    "tierd.storage.fs.group_fsync",
+)
+"""Those that take longest to compile come first."""
+_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 
 
 def is_disabled() -> bool:
     return os.environ.get(DISABLING_VARIABLE, "") not in ("", "0")
 
 
-def _is_stale(module: Path, sources: Path) -> bool:
-    """Whether a C file of a checkout has changed since the build. In an installed package, file times mean nothing."""
-    is_checkout = os.path.exists(sources.parents[1] / ".git")
-    return is_checkout and any(path.stat().st_mtime > module.stat().st_mtime for path in sources.glob("*.[ch]"))
+def explain_uncompiled() -> str | None:
+    """Return why at least one module runs uncompiled, or None if all are compiled."""
+    return next(filter(None, map(_explain_uncompiled, MODULES)), None)
 
 
-def _load() -> tuple[ModuleType | None, str]:
+def _explain_uncompiled(name: str) -> str | None:
     if is_disabled():
-        return None, f"{DISABLING_VARIABLE} is set"
-    try:
-        module = import_module("tierd.native._compiled")
-    except ImportError as error:
-        return None, str(error)
-    if _is_stale(Path(module.__file__ or ""), Path(__file__).parent):
-        return None, "it is older than its source files"
-    return module, ""
+        return f"{DISABLING_VARIABLE} is set"
+    stem = os.path.join(_ROOT, *name.split("."))
+    if not os.path.exists(binary := stem + EXTENSION_SUFFIXES[0]):
+        return f"{name} was not compiled for this Python"
+    is_checkout = os.path.exists(os.path.join(_ROOT, ".git"))  # in an installed package, file times mean nothing
+    if is_checkout and os.path.getmtime(stem + ".py") > os.path.getmtime(binary):
+        return f"{name} has changed since it was compiled"
+    return None
 
 
-compiled, unavailable_reason = _load()
+class SourceFinder:
+    """An import hook that loads the source instead of a binary that is disabled or stale."""
 
-
-@cache
-def load_codecs() -> list[str]:
-    """Let the module use the compression libraries. Return the codecs without one, whose batches are left to Python."""
-    import cramjam
-
-    if compiled is not None:
-        compiled.load_snappy(cramjam.snappy.decompress_raw_into)
-    missing = []
-    for name, (codec, extension, system_library) in _CODEC_LIBRARIES.items():
-        spec = find_spec(extension)
-        bundled = [spec.origin] if spec and spec.origin and spec.has_location else []
-        # A global copy comes first. The bundled one would call into it, and crash if their versions differ.
-        paths = [_GLOBAL_LIBRARIES, *bundled, system_library]
-        if compiled is None or not any(compiled.load_codec(codec, os.fsencode(path)) for path in paths):
-            missing.append(name)
-    return missing
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in MODULES or _explain_uncompiled(name) is None:
+            return None
+        source = os.path.join(_ROOT, *name.split(".")) + ".py"
+        spec = ModuleSpec(name, SourceFileLoader(name, source), origin=source)
+        spec.has_location = True
+        return spec

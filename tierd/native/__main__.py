@@ -1,13 +1,14 @@
-"""`python -m tierd.native` exits with 1 and the reason if the C module or one of its codec libraries is missing.
+"""`python -m tierd.native` exits with 1 and the reason unless all modules are compiled and can be loaded.
 
-The builds run it, because tierd itself would silently use the slower Python code.
+The builds run it, because tierd itself would silently run the slower source.
 """
 
 import sys
+from importlib import import_module
 
 from tierd import native
 
 if __name__ == "__main__":
-    missing_codecs = native.load_codecs()
-    problem = f"no library for {', '.join(missing_codecs)}" if missing_codecs else None
-    sys.exit(native.unavailable_reason or problem)
+    for name in native.MODULES:
+        import_module(name)
+    sys.exit(native.explain_uncompiled())

@@ -1,4 +1,4 @@
-"""Prepared batches have the selected records, in a form that a broker accepts, with and without the C module."""
+"""Prepared batches have the selected records, in a form that a broker accepts, packed or as lists."""
 
 from dataclasses import replace
 from random import Random
@@ -8,7 +8,6 @@ from kafka.record.default_records import DefaultRecordBatch
 
 from kit.builders.legacy import message_set
 from kit.harnesses.records import T0_MS, random_record
-from tierd import native
 from tierd.archive.records import batch_builder
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
@@ -79,10 +78,10 @@ def content_bytes(record):
     return 7 + len(record.key or b"") + len(record.value or b"") + headers
 
 
-@pytest.fixture(params=["c", "python"])
+@pytest.fixture(params=["packed", "lists"])
 def _both_decoders(request, monkeypatch):
-    if request.param == "python":
-        monkeypatch.setattr(native, "compiled", None)
+    if request.param == "lists":
+        monkeypatch.setattr(BatchDecoder, "_pack", lambda self, run, entries, index: (None, index, 0))
 
 
 @pytest.mark.usefixtures("_both_decoders")

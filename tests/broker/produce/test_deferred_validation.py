@@ -25,6 +25,7 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
+from tierd.storage.log import record_validation
 from tierd.storage.log.record_validation import (
     MAX_INLINE_RECORDS,
     RecordChecks,
@@ -78,9 +79,9 @@ def many() -> dict[int, bytes]:
 
 @pytest.fixture(autouse=True)
 def _python_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the C module, a batch of MAX_INLINE_RECORDS + 1 records is deferred, and one of MANY takes long."""
+    """Without compiled modules, a batch of MAX_INLINE_RECORDS + 1 records is deferred, and one of MANY takes long."""
     monkeypatch.setenv(native.DISABLING_VARIABLE, "1")
-    monkeypatch.setattr(native, "compiled", None)
+    monkeypatch.setattr(record_validation, "IS_COMPILED", False)
 
 
 @pytest.fixture

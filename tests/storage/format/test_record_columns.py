@@ -11,7 +11,7 @@ from kit.builders import legacy
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
-from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
+from tierd.storage.format.record_columns import RecordColumns, append_small_batch, iter_large_batch
 from tierd.storage.format.records import Record, iter_records
 
 EARLIER = Record(0, 0, b"earlier", None)
@@ -39,11 +39,12 @@ def by_record(batch, header):
 
 
 def by_column(batch, header):
-    """Decode as the reader does, between other bytes and after another record. None means a corrupt batch."""
-    columns, data = RecordColumns(), b"before" + batch + batch
+    """Decode as the reader does, before other bytes and after another record. None means a corrupt batch."""
+    columns, data = RecordColumns(), batch + batch
     columns.append(EARLIER)
     try:
-        parts = [] if decode_batch(data, 6, header, columns) is not None else list(iter_large_batch(batch, header, 100))
+        is_small = append_small_batch(data, header, columns) is not None
+        parts = [] if is_small else list(iter_large_batch(batch, header, 100))
     except CorruptFile:
         assert columns == RecordColumns([0], [0], [b"earlier"], [None], [()])
         return None
@@ -57,7 +58,7 @@ def test_valid_batches_take_the_fast_path_and_agree(codec):
     for seed in range(100):
         batch = random_batch(Random(seed), codec, [0, 1, 50, 63, 64, 8191, 8192])
         header = parse_header(batch)
-        assert decode_batch(batch, 0, header, RecordColumns()) is not None
+        assert append_small_batch(batch, header, RecordColumns()) is not None
         assert by_column(batch, header) == list(iter_records(batch, header)), seed
 
 

@@ -10,7 +10,6 @@ from kit.builders import legacy
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.golden import partitions
 from kit.harnesses.records import T0_MS, fill_randomly
-from tierd import native
 from tierd.storage.format import compression, smallest_timestamp
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.compression import Codec
@@ -141,12 +140,12 @@ def test_huge_batch_is_not_read_unless_its_header_suffices(piece_bytes):
 
 
 @pytest.mark.parametrize("scan_timestamps", [True, False])
-@pytest.mark.parametrize("compiled", [native.compiled, None], ids=["as-installed", "python"])
-def test_only_scans_in_python_exclude_each_other(monkeypatch, compiled, scan_timestamps):
-    monkeypatch.setattr(native, "compiled", compiled)
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_only_uncompiled_scans_exclude_each_other(monkeypatch, is_compiled, scan_timestamps):
+    monkeypatch.setattr(batch_validator, "IS_COMPILED", is_compiled)
     locked = []
     validator = BatchValidator(
         0, 2, "log", lambda *_: locked.append(batch_validator._SCAN_LOCK.locked()), scan_timestamps=scan_timestamps
     )
     validator.feed(memoryview(batch(0, 1)))
-    assert locked == [scan_timestamps and compiled is None]
+    assert locked == [scan_timestamps and not is_compiled]

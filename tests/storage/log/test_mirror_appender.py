@@ -8,7 +8,6 @@ from kit.builders.legacy import message, with_max_timestamp
 from kit.builders.logs import SMALL, T0, DataDirectory, OpenLog, by_time, log_bytes, slice_bytes
 from kit.fakes.compacting_source import data, emptied, marker, read_committed
 from kit.fakes.power_cut_disk import PowerCutDisk
-from tierd import native
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CorruptBatch, UnsupportedBatch
 from tierd.storage.format.batch_header import parse_header
@@ -58,10 +57,7 @@ def stamped(*batches):
     return b"".join(raw[:12] + EPOCH.to_bytes(4) + raw[16:] for raw in batches)
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
-def test_only_the_leader_epoch_changes(mirror, monkeypatch, is_compiled):
-    if not is_compiled:
-        monkeypatch.setattr(native, "compiled", None)
+def test_only_the_leader_epoch_changes(mirror):
     batches = [data(2, 3), emptied(data(9, 2)), data(11, 1, 5), marker(12, 5, commit=False), data(20, 400)]
     assert mirror.append(*batches, data(420)[:-1], aborted=[(5, 11)]) == sum(map(len, batches))
     assert log_bytes(mirror.log) == stamped(*batches)

@@ -42,7 +42,7 @@ _MAX_ENCODED_RATIO = 3
 """Of the encoded size of uncompressed records to `Summary.size_bytes`."""
 _BY_RATIO = (Codec.NONE, Codec.SNAPPY, Codec.LZ4, Codec.GZIP, Codec.ZSTD)
 _ENTRY_FIELDS = 15
-"""Of `BatchRow` in tierd/native/batches.h."""
+"""Of `ENTRY` in storage/format/batch_walk.py."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

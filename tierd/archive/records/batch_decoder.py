@@ -1,18 +1,14 @@
-"""Turns runs of checked batches into blocks of selected records. The C module does so in threads. No I/O."""
+"""Turns runs of checked batches into blocks of selected records. If the parser is compiled, threads do so. No I/O."""
 
 import os
-import struct
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
-from itertools import chain
 from operator import attrgetter
-from types import ModuleType
 from typing import TYPE_CHECKING
 
-from tierd import native
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
 from tierd.archive.records.events import Event, Formatter, MissingRecords, RecordBlock, end_with_error
 from tierd.archive.records.packed_records import PackedRecords, take
@@ -22,7 +18,9 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.config.topic_settings import MIB
 from tierd.storage.format import int64
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
+from tierd.storage.format.batch_walk import ENTRY
+from tierd.storage.format.record_columns import RecordColumns, append_small_batch, iter_large_batch
+from tierd.storage.format.record_walk import IS_COMPILED, RecordPacker
 
 if TYPE_CHECKING:
     from tierd.archive.records.offset_file import OffsetList
@@ -30,8 +28,6 @@ if TYPE_CHECKING:
 RecordFilter = Callable[[int, RecordColumns], RecordColumns]
 """Returns some of a partition's records. It is called in the consumer's thread, just before they are yielded."""
 
-_ENTRY = struct.Struct("15q")
-"""`BatchRow` in tierd/native/batches.h: the fields of BatchHeader, the next offset, and the position in the data."""
 _entry_fields = attrgetter(*BatchHeader.__dataclass_fields__, "next_offset")
 _THREADS = min(8, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
 _MAX_AHEAD_BYTES = 24 * MIB
@@ -64,7 +60,7 @@ class BatchRun:
     """Includes the batches that are skipped."""
 
     def add(self, header: BatchHeader, at: int) -> None:
-        self.entries.append(_ENTRY.pack(*_entry_fields(header), at))
+        self.entries.append(ENTRY.pack(*_entry_fields(header), at))
 
 
 _Step = BatchRun | MissingRecords | TierdError
@@ -121,9 +117,9 @@ class BatchDecoder:
                     future.cancel()
 
     def _submit(self, run: _Step) -> Future[_Part] | None:
-        if native.compiled is not None and isinstance(run, BatchRun) and run.entries:
+        if IS_COMPILED and isinstance(run, BatchRun) and run.entries:
             try:
-                return _pool().submit(self._pack, native.compiled, run, b"".join(run.entries), 0)
+                return _pool().submit(self._pack, run, b"".join(run.entries), 0)
             except RuntimeError:  # the main thread has ended, or no thread can be started
                 return None
             except KeyboardInterrupt:  # the pool may not know a thread that it has started, which would block the exit
@@ -151,12 +147,10 @@ class BatchDecoder:
         index, offset, decoded_bytes = 0, run.start, 0
         if not entries:
             yield RecordBlock(self._partition, RecordColumns(), run.stop)
-        while index * _ENTRY.size < len(entries):
-            part = None
-            if native.compiled is not None:
-                part = future.result() if future else self._pack(native.compiled, run, entries, index)
-            if part is None or part[1] == index:
-                part = yield from self._decode_in_python(run, entries, index, offset)
+        while index * ENTRY.size < len(entries):
+            part = future.result() if future else self._pack(run, entries, index)
+            if part[1] == index:
+                part = yield from self._decode_as_lists(run, entries, index, offset)
             block, index, size_bytes = part
             future, offset, decoded_bytes = None, block.next_offset, decoded_bytes + size_bytes
             yield block
@@ -165,31 +159,30 @@ class BatchDecoder:
             filling_bytes = run.size_bytes * self._block_bytes // (decoded_bytes + 1)
             self.run_bytes = min(filling_bytes, 4 * self.run_bytes + 1, self._block_bytes)
 
-    def _pack(self, compiled: ModuleType, run: BatchRun, entries: bytes, index: int) -> _Part:
-        """Decode the entries from *index* on, as far as the C module accepts them. Runs in any thread."""
-        native.load_codecs()
-        selection, substring = self._selection, self._pattern and self._pattern.substring
+    def _pack(self, run: BatchRun, entries: bytes, index: int) -> _Part:
+        """Decode the entries from *index* on, as far as they can be packed. Runs in any thread."""
+        selection, substring = self._selection, None if self._pattern is None else self._pattern.substring
         last_ms = None if selection.until_ms is None else selection.until_ms - 1
         times = to_int64(selection.since_ms, int64.MIN), to_int64(last_ms, int64.MAX)
-        rules = run.start, run.stop, *times, selection.key, substring, tuple(chain(*selection.headers))
-        packed, index = compiled.decode_batches(run.data, entries, index, 2 * self._block_bytes, rules)
-        records: RecordColumns = PackedRecords(compiled, *packed)
+        packer = RecordPacker((run.start, run.stop), times, selection.key, substring, selection.headers)
+        packed, index = packer.pack(run.data, entries, index, 2 * self._block_bytes)
+        records: RecordColumns = PackedRecords(*packed)
         if self._pattern is not None and substring is None:
             records = take(records, self._pattern.find(records.values))
         block = self._prepare_block(records, _offset_before(run, entries, index), run.data, entries)
         return block, index, sum(map(len, packed))
 
-    def _decode_in_python(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
-        """Decode the entries from *index* on, up to the size of a block or the first corrupt one."""
+    def _decode_as_lists(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
+        """Decode batches that are unusual, large or in an old format, up to the size of a block or a corrupt one."""
         records, size_bytes, select = RecordColumns(), 0, partial(self._select, run.data, entries)
-        for *fields, next_offset, at in _ENTRY.iter_unpack(memoryview(entries)[index * _ENTRY.size :]):
+        for *fields, next_offset, at in ENTRY.iter_unpack(memoryview(entries)[index * ENTRY.size :]):
             header = BatchHeader(*fields)
             if size_bytes >= self._block_bytes:
                 break
             index += 1
             count, reached, stop = len(records), max(start, header.base_offset), min(next_offset, run.stop)
             try:
-                if (batch_bytes := decode_batch(run.data, at, header, records)) is not None:
+                if (batch_bytes := append_small_batch(memoryview(run.data)[at:], header, records)) is not None:
                     _check_offsets(records.offsets[count:], header)
                     size_bytes += batch_bytes
                     continue
@@ -243,7 +236,7 @@ def _check_offsets(offsets: list[int], header: BatchHeader) -> None:
 
 def _offset_before(run: BatchRun, entries: bytes, index: int) -> int:
     """Return up to which offset the run is complete when the entries before *index* are."""
-    if index * _ENTRY.size == len(entries):
+    if index * ENTRY.size == len(entries):
         return run.stop
-    base_offset: int = _ENTRY.unpack_from(entries, index * _ENTRY.size)[0]
+    base_offset: int = ENTRY.unpack_from(entries, index * ENTRY.size)[0]
     return max(run.start, base_offset)

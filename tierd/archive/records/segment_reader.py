@@ -5,7 +5,6 @@ from collections.abc import Generator, Iterator
 from functools import cache, cached_property
 from itertools import chain
 
-from tierd import native
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun, RecordFilter, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
@@ -24,6 +23,7 @@ from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import int64
 from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.batch_walk import ReadRules, find_batches
 
 _Step = BatchRun | MissingRecords
 
@@ -66,7 +66,7 @@ class SegmentReader:
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
         self._run = BatchRun(read.start, read.start)
-        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (int64.MAX, b"")
+        self._decided: tuple[int, array[int]] | None = None if selection.read_committed else (int64.MAX, array("q"))
         """What `_tabulate` returns, once the outcomes of transactions are loaded."""
         self._seek: Seek | None = None
         """Set until a batch has confirmed it."""
@@ -184,22 +184,22 @@ class SegmentReader:
         self._run.size_bytes += header.size_bytes
 
     def _add_plain_batches(self, at: int, latest_ms: int, batches: BatchSplitter) -> None:
-        """Let the C module add the next batches to the run. It stops before one that is anything but routine."""
+        """Add the next batches to the run, and stop before one that is anything but routine."""
         run, selection = self._run, self._selection
         max_bytes = self._decoder.run_bytes - (run.size_bytes if run.entries else 0)
         lost = [start for start, stop in self._lost if stop > self._offset]
         stop = min(self._read.stop, self._segment.next_base, *lost)
-        if native.compiled is None or max_bytes <= 0 or stop <= self._offset:
+        if max_bytes <= 0 or stop <= self._offset:
             return
-        rules = (
+        rules = ReadRules(
             stop,
             self._log.compacted_below if self.is_compacted else 0,  # the first sign of compaction is not routine
             to_int64(selection.since_ms, int64.MIN),
             to_int64(selection.horizon_ms, int64.MAX),
             to_int64(latest_ms, int64.MAX),
-            *(self._decided or (0, b"")),
+            *(self._decided or (0, array("q"))),
         )
-        entries, size_bytes, self._offset = native.compiled.find_batches(run.data, at, max_bytes, self._offset, rules)
+        entries, size_bytes, self._offset = find_batches(run.data, at, max_bytes, self._offset, rules)
         batches.pass_over(size_bytes, self._offset)
         run.size_bytes += size_bytes
         if entries:
@@ -260,10 +260,10 @@ class SegmentReader:
         return run
 
 
-def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, bytes]:
-    """Return the offset below which every outcome is known, and the aborted transactions as `Abort` in reader.c."""
+def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, array[int]]:
+    """Return the offset below which every outcome is known, and the aborted transactions for `ReadRules`."""
     entries = list(chain(*outcomes.aborted.values()))
     unknown = [entry.first_offset for entry in entries if outcome_of(entry) is TransactionOutcome.UNKNOWN]
     decided_below = 0 if outcomes.error else min([int64.MAX, *unknown, *outcomes.unknown_from.values()])
     aborts = sorted((entry.producer_id, entry.marker_offset, entry.first_offset) for entry in entries)
-    return decided_below, array("q", chain(*aborts)).tobytes()
+    return decided_below, array("q", chain(*aborts))

@@ -1,14 +1,16 @@
 """Finds the partitions that have a key in common with another one, in bounded memory. Blocking.
 
 It compares 64-bit hashes, so two of 100 million keys are wrongly taken as equal in one of about 4,000 runs. Hashes are
-passed as bytes that hold native integers. tierd/native/shared_keys.c has the functions at the end of this module.
+passed as bytes that hold native integers. Cython compiles this module (see `tierd.native`).
 """
 
 from array import array
 from collections import defaultdict
 from contextlib import closing
+from itertools import accumulate, pairwise
 
-from tierd import native
+import cython
+
 from tierd.archive.records.hash_files import HashFiles, read_items
 
 _HASH_BYTES = 8
@@ -72,22 +74,47 @@ class SharedKeys:
 
 
 def hash_table_keys(table: dict[bytes, int]) -> bytes:
-    if native.compiled is not None:
-        return bytes(native.compiled.hash_table_keys(table))
-    return array("q", map(hash, table)).tobytes()
+    """Return Python's own hashes of the keys, which each bytes object has cached."""
+    hashes = array("q", [0]) * len(table)
+    view: cython.longlong[::1] = hashes
+    number: cython.Py_ssize_t
+    for number, key in enumerate(table):
+        view[number] = hash(key)
+    return hashes.tobytes()
 
 
 def has_repeated_hash(hashes: bytes) -> bool:
-    if native.compiled is not None:
-        return bool(native.compiled.has_repeated_hash(hashes))
-    return len(set(array("q", hashes))) < len(hashes) // _HASH_BYTES
+    items: cython.const_longlong[::1] = memoryview(hashes).cast("q")
+    mask: cython.Py_ssize_t = (2 << (len(hashes) // _HASH_BYTES).bit_length()) - 1
+    # A table with linear probing holds the number of each hash, plus one.
+    table: cython.uint[::1] = array("I", [0]) * (mask + 1)
+    is_repeated = False
+    with cython.nogil:
+        for number in range(len(items)):
+            slot: cython.Py_ssize_t = items[number] & mask
+            while table[slot] and items[table[slot] - 1] != items[number]:
+                slot = (slot + 1) & mask
+            if table[slot]:
+                is_repeated = True
+                break
+            table[slot] = number + 1
+    return is_repeated
 
 
-def group_hashes(hashes: bytes, shift: int, mask: int) -> list[bytes]:
-    """Return the hashes for each value of `hash >> shift & mask`."""
-    if native.compiled is not None:
-        return list(native.compiled.group_hashes(hashes, shift, mask))
-    groups = [array("q") for _ in range(mask + 1)]
-    for item in array("q", hashes):
-        groups[item >> shift & mask].append(item)
-    return [group.tobytes() for group in groups]
+def group_hashes(hashes: bytes, shift: cython.int, mask: cython.int) -> list[bytes]:
+    """Return the hashes for each value of `hash >> shift & mask`. This is a counting sort."""
+    if not 0 <= shift < 64:
+        raise ValueError(f"invalid shift {shift}")
+    items: cython.const_longlong[::1] = memoryview(hashes).cast("q")
+    counts = array("q", [0]) * (mask + 1)
+    places: cython.longlong[::1] = counts
+    for number in range(len(items)):
+        places[items[number] >> shift & mask] += 1
+    starts = list(accumulate(counts, initial=0))
+    places, grouped = array("q", starts), array("q", hashes)
+    view: cython.longlong[::1] = grouped
+    for number in range(len(items)):
+        group: cython.Py_ssize_t = items[number] >> shift & mask
+        view[places[group]] = items[number]
+        places[group] += 1
+    return [memoryview(grouped)[start:stop].tobytes() for start, stop in pairwise(starts)]

@@ -1,6 +1,5 @@
 """The fast path of a content check: validates runs of v2 batches in place, without building a header for each."""
 
-import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -8,25 +7,14 @@ from dataclasses import dataclass, field
 
 from crc32c import crc32c
 
-from tierd import native
 from tierd.archive.segments.forward_reader import ForwardReader
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.epoch_start import EpochStart
-from tierd.storage.format.batch_header import (
-    CONTROL,
-    CRC_START,
-    HEADER_BYTES,
-    LENGTH_END,
-    MAGIC,
-    TRANSACTIONAL,
-    BatchHeader,
-    parse_header,
-)
+from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, MAGIC, BatchHeader, parse_header
+from tierd.storage.format.batch_walk import skip_regular_batches
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.segment_scan import WINDOW_BYTES
 
-_HEADER = struct.Struct(">qiibIhi8xqq6xi")
-"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer id, count."""
 _MAX_BATCH_BYTES = 2 * WINDOW_BYTES
 """A larger batch is left to `SegmentScan`, which does not keep it in memory."""
 
@@ -99,41 +87,16 @@ class FastScan:
         view = self._reader.rest_of_piece(start)[: self._size_bytes - start]
         expected_epoch, following = self.epoch_at(offset), bisect_right(self._epoch_starts, offset)
         offset_limit = min([self._offset_limit, *self._epoch_starts[following : following + 1]])
-        if native.compiled is not None:
-            self.good_bytes, next_offset, table.largest_ms, *columns, producers = native.compiled.skip_regular_batches(
-                view, start, offset, offset_limit, expected_epoch, table.largest_ms
+        run = skip_regular_batches(view, start, offset, offset_limit, expected_epoch, table.largest_ms)
+        if run.size_bytes:
+            self.good_bytes, self.next_offset, table.largest_ms = (
+                start + run.size_bytes,
+                run.next_offset,
+                run.largest_ms,
             )
-            if self.good_bytes > start:
-                self.next_offset = next_offset
-                for column, values in zip((table.positions, table.bases, table.earlier_ms), columns, strict=True):
-                    column.frombytes(values)
-                table.open.update(array("q", producers))
-            return
-        add_position, add_base, add_time = table.positions.append, table.bases.append, table.earlier_ms.append
-        unpack, at, view_bytes, largest_ms = _HEADER.unpack_from, 0, len(view), table.largest_ms
-        while at + HEADER_BYTES <= view_bytes:
-            base, length, epoch, magic, crc, attributes, delta, max_ms, producer_id, count = unpack(view, at)
-            end = at + LENGTH_END + length
-            if (
-                base != offset
-                or magic != MAGIC
-                or attributes & CONTROL
-                or not 0 <= delta < count
-                or base + delta >= offset_limit
-                or (epoch != expected_epoch and expected_epoch is not None and epoch != -1)
-                or not at + HEADER_BYTES <= end <= view_bytes
-                or crc32c(view[at + CRC_START : end]) != crc
-            ):
-                break
-            add_position(start + at)
-            add_base(base)
-            add_time(largest_ms)
-            if max_ms > largest_ms:
-                largest_ms = max_ms
-            if attributes & TRANSACTIONAL:
-                table.open.add(producer_id)
-            at, offset = end, base + delta + 1
-        self.good_bytes, self.next_offset, table.largest_ms = start + at, offset, largest_ms
+            for column, values in zip((table.positions, table.bases, table.earlier_ms), run.columns, strict=True):
+                column.extend(values)
+            table.open |= run.producers
 
     def _valid_header(self) -> BatchHeader | None:
         """Return the header of the next batch, which may span pieces, if it is a valid v2 batch. Raises CorruptFile."""

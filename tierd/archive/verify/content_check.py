@@ -9,7 +9,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tierd import native
 from tierd.archive.segments.forward_reader import ForwardReader
 from tierd.archive.segments.transaction_history import is_markerless
 from tierd.archive.verify.batch_scan import FastScan, ScannedBatches
@@ -21,6 +20,7 @@ from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.storage.format.batch import ControlType, parse_marker
 from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.batch_walk import find_wrong_entry
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.format.snapshot_file import parse_snapshot
@@ -249,16 +249,10 @@ class _Indexes:
         """Each entry must point to a batch that starts at or before its offset, so that lookups skip nothing."""
         start, self._offsets_compared = self._offsets_compared, stop
         relatives, positions = offsets.relatives[start:stop], offsets.positions[start:stop]
-        if native.compiled is not None and native.compiled.entries_match(
-            table.positions, table.bases, array("q", positions), array("q", relatives), self._expected.base, True
-        ):
-            return
-        for relative, position in zip(relatives, positions, strict=True):
-            at, offset = bisect_left(table.positions, position), self._expected.base + relative
-            if at == len(table.positions) or table.positions[at] != position or table.bases[at] > offset:
-                reason = f"offset index: the entry for offset {offset} has the wrong position {position}"
-                self._offset_mismatch = self._offset_mismatch or reason
-                return
+        base, index = self._expected.base, (array("q", positions), array("q", relatives))
+        if (at := find_wrong_entry((table.positions, table.bases), index, base, True)) is not None:
+            reason = f"offset index: the entry for offset {base + relatives[at]} has the wrong position {positions[at]}"
+            self._offset_mismatch = self._offset_mismatch or reason
 
     def _compare_times(self, times: TimeEntries, stop: int, table: ScannedBatches) -> None:
         """Compare the time index entries up to *stop* with the batches.
@@ -267,16 +261,11 @@ class _Indexes:
         """
         start, self._times_compared = self._times_compared, stop
         timestamps, offsets = times.timestamps[start:stop], times.offsets[start:stop]
-        if native.compiled is not None and native.compiled.entries_match(
-            table.bases, table.earlier_ms, offsets, timestamps, 0, False
-        ):
-            return
-        for timestamp_ms, offset in zip(timestamps, offsets, strict=True):
-            at = bisect_right(table.bases, offset) - 1  # the batch with that offset
-            if at >= 0 and table.positions[at] > 0 and table.earlier_ms[at] > timestamp_ms:
-                reason = f"time index: records before offset {offset} are newer than its timestamp {timestamp_ms}"
-                self._time_mismatch = self._time_mismatch or reason
-                return
+        first = bisect_right(table.positions, 0)  # nothing precedes the segment's first batch
+        batches = table.bases[first:], table.earlier_ms[first:]
+        if (at := find_wrong_entry(batches, (offsets, timestamps), 0, False)) is not None:
+            reason = f"time index: records before offset {offsets[at]} are newer than its timestamp {timestamps[at]}"
+            self._time_mismatch = self._time_mismatch or reason
 
     def _compare_aborted(self, result: _LogCheck) -> None:
         if self._aborted is None:

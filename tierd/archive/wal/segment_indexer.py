@@ -1,41 +1,18 @@
 """Checks and indexes the batches of a spooled file in one pass. Blocking."""
 
-from array import array
-from typing import NamedTuple
-
-from tierd import native
 from tierd.archive.wal.log_history import LogHistory
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import KIB, MIB
 from tierd.remote.crc import crc32c
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch_header import NO_TIMESTAMP, parse_header
+from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.batch_walk import index_run
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import Read, read_header, scan_segment
 from tierd.storage.segment.sparse_index import IndexBuilder
 
 _INDEX_INTERVAL_BYTES = 4 * KIB
 _BLOCK_BYTES = 2 * MIB
-
-
-class IndexedRun(NamedTuple):
-    """Batches that the C module has checked, with the state and the new entries of the `IndexBuilder`."""
-
-    size_bytes: int
-    next_offset: int
-    records: int
-    largest_at: int
-    """The position in the segment of the batch with a new largest timestamp, or -1."""
-    since_bytes: int
-    max_timestamp_ms: int
-    max_offset: int
-    relatives: bytes
-    positions: bytes
-    timestamps: bytes
-    offsets: bytes
-    changes: bytes
-    """The positions in the run of the batches that `LogHistory` needs. They omit the middle batches of a producer's
-    transactions, and the commits between its first and last ones during which no transaction was aborted."""
 
 
 class SegmentIndexer:
@@ -56,8 +33,8 @@ class SegmentIndexer:
         """Return the error of the first invalid batch. Raise UnknownFormat or OSError."""
         try:
             while self.size_bytes < size_bytes:
-                if not self._add_native_run(size_bytes):
-                    self._add_in_python(size_bytes)
+                if not self._add_run(size_bytes):
+                    self._add_singly(size_bytes)
         except UnknownFormat:
             raise
         except CorruptFile as error:
@@ -76,8 +53,8 @@ class SegmentIndexer:
         except CorruptFile:
             return None
 
-    def _add_in_python(self, size_bytes: int) -> None:
-        """Index batches in Python. With the C module, stop after the first batch of the current format."""
+    def _add_singly(self, size_bytes: int) -> None:
+        """Index or report the batches that no run takes. Stop after the first one of the current format."""
         scan = scan_segment(self._read, size_bytes, self._base, self._where, start=self.size_bytes)
         scan.next_offset = self.next_offset
         for position, header in scan:
@@ -89,41 +66,30 @@ class SegmentIndexer:
             self.builder.note(position, header.size_bytes, header.last_offset, largest_ms, _INDEX_INTERVAL_BYTES)
             self._history.add(header, batch)
             self._advance(batch, header.next_offset, header.count)
-            if native.compiled is not None and not header.is_legacy:
+            if not header.is_legacy:
                 return
         scan.require_whole()
 
-    def _add_native_run(self, size_bytes: int) -> bool:
-        if native.compiled is None:
-            return False
+    def _add_run(self, size_bytes: int) -> bool:
         block = memoryview(self._read(self.size_bytes, min(_BLOCK_BYTES, size_bytes - self.size_bytes)))
-        builder, times = self.builder, self.builder.times
-        fields = native.compiled.index_run(
+        run = index_run(
             block,
-            self.next_offset,
-            self._stop,
-            self._history.leader_epoch,
-            self._base,
-            self.size_bytes,
-            _INDEX_INTERVAL_BYTES,
-            builder.since_bytes,
-            builder.max_timestamp_ms,
-            builder.max_offset,
-            times.timestamps[-1] if times.timestamps else NO_TIMESTAMP,
+            self.builder.state,
+            floor=self.next_offset,
+            ceiling=self._stop,
+            position=self.size_bytes,
+            epoch=self._history.leader_epoch,
+            interval_bytes=_INDEX_INTERVAL_BYTES,
         )
-        run = IndexedRun(*fields)
-        builder.offsets.relatives.frombytes(run.relatives)
-        builder.offsets.positions.frombytes(run.positions)
-        times.timestamps.frombytes(run.timestamps)
-        times.offsets.frombytes(run.offsets)
-        builder.since_bytes = run.since_bytes
-        builder.max_timestamp_ms, builder.max_offset = run.max_timestamp_ms, run.max_offset
-        for at in array("i", run.changes):
+        if not run.size_bytes:
+            return False
+        self.builder.note_run(run)
+        for at in run.producer_batches:
             header = parse_header(block, at)
             self._history.add(header, block[at : at + header.size_bytes])
         self._largest_at = max(self._largest_at, run.largest_at)
         self._advance(block[: run.size_bytes], run.next_offset, run.records)
-        return run.size_bytes > 0
+        return True
 
     def _advance(self, batches: memoryview, next_offset: int, records: int) -> None:
         self.crc = crc32c(batches, self.crc)

@@ -2,17 +2,17 @@
 
 from collections.abc import Iterator
 
-from tierd import native
 from tierd.archive.key_index.format import IndexedRange
-from tierd.archive.key_index.hashes import HASH_BYTES, hash_keys, sort_distinct
+from tierd.archive.key_index.hashes import HASH_BYTES, hash_keys, hash_spans, sort_distinct
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.plan import SegmentRead
 from tierd.base.errors import CorruptFile
 from tierd.remote.metadata.segment_tag import segment_tag
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
-from tierd.storage.format.compression import decompress
+from tierd.storage.format.compression import decompress_whole
 from tierd.storage.format.record_columns import iter_large_batch
+from tierd.storage.format.record_walk import RecordCursor
 
 _RANGE_BYTES = 512 * 1024
 _RANGE_RECORDS = 32_768
@@ -52,11 +52,7 @@ def hash_ranges(read: SegmentRead, downloads: ReadAhead, secret: bytes) -> Itera
 
 
 def _hash_batch(batch: memoryview, header: BatchHeader, secret: bytes) -> bytes:
-    if native.compiled is not None and not header.is_legacy:
-        try:
-            plain = decompress(header.codec, batch[HEADER_BYTES:], limit_bytes=_MAX_PLAIN_BYTES)
-        except CorruptFile:
-            plain = b""  # the Python code decodes or reports it
-        if (hashes := native.compiled.hash_record_keys(plain, header.count, secret)) is not None:
-            return bytes(hashes)
+    plain = None if header.is_legacy else decompress_whole(header.codec, batch[HEADER_BYTES:], _MAX_PLAIN_BYTES)
+    if plain is not None and (spans := RecordCursor(plain).locate_keys(header.count)) is not None:
+        return hash_spans(plain, spans, secret)
     return b"".join(hash_keys(part.keys, secret) for part in iter_large_batch(batch, header, _MAX_PLAIN_BYTES))

@@ -1,22 +1,14 @@
 """The batch positions within a downloaded byte range (an extent), found once and used by every read. No I/O."""
 
-import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from crc32c import crc32c
-
-from tierd import native
-from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.batch_stream import BatchStream
 from tierd.storage.format.batch_walk import walk_bounds
-
-_FRONT = struct.Struct(">qi4xbI2xi")
-"""The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small
-batches, and `parse_header` would be much slower."""
 
 
 class BatchRange(NamedTuple):
@@ -111,8 +103,7 @@ class ExtentBatchTableBuilder:
         at = 0
         while at < len(piece):
             if not self._stream.in_batch:
-                add = self._add_complete_batches if native.compiled is None else self._add_compiled
-                at = add(piece, at)
+                at = self._add_complete_batches(piece, at)
             taken, header = self._stream.feed(piece[at:], self._at + self._stop, self._floor)
             at += taken
             if header is not None:
@@ -125,26 +116,6 @@ class ExtentBatchTableBuilder:
     def _add_complete_batches(self, piece: memoryview, at: int) -> int:
         """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end. Anything else,
         including errors, is left to the stream."""
-        size, floor, ceiling, here = len(piece), self._floor, self._ceiling, self._stop - at
-        bases, nexts, stops = self._bases, self._nexts, self._stops
-        unpack, last_start, min_length = _FRONT.unpack_from, size - HEADER_BYTES, HEADER_BYTES - LENGTH_END
-        while at <= last_start:
-            base, length, magic, crc, delta = unpack(piece, at)
-            stop, after = at + LENGTH_END + length, base + delta + 1
-            if magic != MAGIC or not floor <= base < after <= ceiling or length < min_length:
-                break
-            if stop > size or crc32c(piece[at + CRC_START : stop]) != crc:
-                break
-            floor = after
-            bases.append(base)
-            nexts.append(after)
-            stops.append(here + stop)
-            at = stop
-        self._floor, self._stop = floor, here + at
-        return at
-
-    def _add_compiled(self, piece: memoryview, at: int) -> int:
-        """Like `_add_complete_batches`, with the C module."""
         bases, nexts, stops = walk_bounds(piece[at:], self._stop, self._floor, self._ceiling)
         if bases:
             self._bases += bases

@@ -6,42 +6,35 @@ header object.
 """
 
 import os
-import struct
 import threading
 from array import array
 from collections.abc import Callable
 from contextlib import nullcontext
 
-from crc32c import crc32c
-
-from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.epoch_start import EpochStart
+from tierd.storage.format.batch import batch_size_at
 from tierd.storage.format.batch_header import (
     CONTROL,
-    CRC_START,
     DELETE_HORIZON,
     HEADER_BYTES,
-    LENGTH_END,
     MAGIC,
+    MAGIC_AT,
     TRANSACTIONAL,
     BatchHeader,
+    actual_crc,
     parse_header,
 )
 from tierd.storage.format.batch_stream import BatchStream
 from tierd.storage.format.batch_walk import summarize_batches, walk_headers
+from tierd.storage.format.record_walk import IS_COMPILED
 from tierd.storage.format.smallest_timestamp import MAX_BATCH_BYTES, SmallestTimestampScan
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.log_boundaries import LogFile
 
-_FIELDS = struct.Struct(">qiibIhiqq14xi")
-"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, first and largest timestamp, count."""
-assert _FIELDS.size == HEADER_BYTES
-_MIN_LENGTH = HEADER_BYTES - LENGTH_END
 _TRANSACTION_FLAGS = TRANSACTIONAL | CONTROL
-_BELOW_ANY_MS = -(2**63) - 1
 _SCAN_LOCK = threading.Lock()
-"""Without the C module, one thread at a time scans timestamps. More would make consumers' reads wait for the GIL."""
+"""Without compiled modules, one thread at a time scans timestamps. More would make reads wait for the GIL."""
 
 
 class MisnumberedBatch(CorruptFile):
@@ -99,14 +92,14 @@ class BatchValidator:
         return None if self._scan is None else self._scan.result(self.largest_ms)
 
     def feed(self, part: memoryview) -> None:
-        with _SCAN_LOCK if self._scan is not None and native.compiled is None else nullcontext():
+        with _SCAN_LOCK if self._scan is not None and not IS_COMPILED else nullcontext():
             self._feed(part)
 
     def _feed(self, part: memoryview) -> None:
         at = 0
         while at < len(part):
             if not self._stream.in_batch:
-                before, at = at, self._complete_batches(part, at + self._add_run(part[at:]))
+                before, at = at, self._add_complete_batch(part, at + self._add_run(part[at:]))
                 if at > before:
                     continue
             taken, header = self._stream.feed(part[at:], self._position, self._next)
@@ -129,7 +122,7 @@ class BatchValidator:
             scan.add_batch(header, memoryview(batch), self._position)
 
     def _add_run(self, part: memoryview) -> int:
-        """Check the leading data batches of the current leader epoch with the C module, and return their size."""
+        """Check the leading data batches of the current leader epoch, and return their size."""
         start, bounds = self._position, (self._next, self._end, self.epochs[-1].epoch if self.epochs else -1)
         scan = self._scan
         run = summarize_batches(part, *bounds, None) if scan is None else scan._add_run(part, start, *bounds)
@@ -147,43 +140,20 @@ class BatchValidator:
         self.has_transactions |= bool(run.attributes & TRANSACTIONAL)
         return run.size_bytes
 
-    def _complete_batches(self, part: memoryview, at: int) -> int:  # noqa: C901 - a call per batch is too slow
-        """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end. With the C
-        module, check only the one at which it has stopped."""
-        unpack, end, start = _FIELDS.unpack_from, len(part), self._position - at
-        next_offset, end_offset, on_batch, scan = self._next, self._end, self._on_batch, self._scan
-        known_epoch = self.epochs[-1].epoch if self.epochs else -1
-        known_ms = _BELOW_ANY_MS if self.largest_ms is None else self.largest_ms
-        largest_at, records, batches = self.largest_at, 0, 0
-        last_start = end - HEADER_BYTES if native.compiled is None else min(at, end - HEADER_BYTES)
-        while at <= last_start:
-            base, length, epoch, magic, crc, attributes, delta, first_ms, largest_ms, count = unpack(part, at)
-            stop = at + length + LENGTH_END
-            if stop > end or magic != MAGIC or length < _MIN_LENGTH:
-                break
-            if crc32c(part[at + CRC_START : stop]) != crc:
-                raise CorruptFile(self._where, start + at, f"CRC mismatch in the batch at offset {base}")
-            if not next_offset <= base <= base + delta < end_offset:
-                raise self._offset_error(start + at, base, delta, next_offset)
-            next_offset = base + delta + 1
-            if epoch > known_epoch:
-                self.epochs.append(EpochStart(known_epoch := epoch, base))
-            if largest_ms > known_ms:
-                known_ms, largest_at = largest_ms, start + at
-            if attributes & _TRANSACTION_FLAGS:
-                self._add_transactional(attributes, base, start + at)
-            if on_batch is not None:
-                on_batch(start + at, parse_header(part, at, self._where))
-            if scan is not None and not (count == 1 and scan.smallest_ms <= first_ms == largest_ms):
-                scan.add_batch(parse_header(part, at, self._where), part[at:stop], start + at)
-            records += count
-            batches += 1
-            at = stop
-        if batches:
-            self._next, self._position, self.largest_ms, self.largest_at = next_offset, start + at, known_ms, largest_at
-            self.records += records
-            self.batches += batches
-        return at
+    def _add_complete_batch(self, part: memoryview, at: int) -> int:
+        """Check the batch at which a run has stopped, if it is a complete v2 batch. Return the position after it."""
+        if len(part) - at < HEADER_BYTES or part[at + MAGIC_AT] != MAGIC:
+            return at
+        stop = at + batch_size_at(part, at)
+        if not at + HEADER_BYTES <= stop <= len(part):
+            return at
+        header, position = parse_header(part, at), self._position
+        if actual_crc(part, at, header.size_bytes) != header.crc:
+            raise CorruptFile(self._where, position, f"CRC mismatch in the batch at offset {header.base_offset}")
+        self._add(header)
+        if self._scan is not None:
+            self._scan.add_batch(header, part[at:stop], position)
+        return stop
 
     def _add(self, header: BatchHeader) -> None:
         base, delta = header.base_offset, header.last_offset_delta

@@ -1,7 +1,7 @@
 """Formats blocks of records as lines of JSON, as tab-separated text, or by a template (docs/read/reading.md). No I/O.
 
 The first two are lossless: the bytes of every key, value and header can be recovered, and null differs from empty.
-The C module formats packed records, unless they have decoded fields.
+`line_writer` formats packed records, unless they have decoded fields.
 """
 
 import json
@@ -9,7 +9,7 @@ import re
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from enum import IntEnum, StrEnum
+from enum import StrEnum
 from functools import lru_cache
 from itertools import chain, repeat
 from json.encoder import encode_basestring
@@ -19,6 +19,7 @@ from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded
 from tierd.archive.records.packed_records import PackedRecords
 from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import Headers, RecordColumns
+from tierd.tools.export.line_writer import IS_FAST, Style, write_lines
 
 DecodedColumn = Sequence[Decoded | None] | None
 """For each record, what replaces its key or value, or None."""
@@ -49,22 +50,6 @@ class Encoding(StrEnum):
     BASE64 = "base64"
 
 
-class _Style(IntEnum):
-    """How the C module writes keys, values and headers."""
-
-    RAW = 0
-    TEXT = 1
-    TEXT_BASE64 = 2
-    JSON = 3
-    JSON_BASE64 = 4
-
-
-def _format_packed(records: PackedRecords, literals: Iterable[bytes], tokens: str, style: _Style) -> bytes:
-    """The tokens are those of a template, and D for the time as text."""
-    lines: bytes = records.compiled.format_lines(records.packed, tuple(literals), tokens.encode(), style)
-    return lines
-
-
 def format_json_lines(
     topic: str,
     partition: int,
@@ -81,9 +66,9 @@ def format_json_lines(
     With decoded *keys* and *values*, each object ends with their SCHEMA_FIELDS, unless *has_types* is false.
     """
     start = b'{"topic":%b,"partition":%d,"offset":' % (_json_text(topic.encode()), partition)
-    if isinstance(records, PackedRecords) and keys is None and values is None:
-        style = _Style.JSON_BASE64 if encoding is Encoding.BASE64 else _Style.JSON
-        lines = _format_packed(records, (start, *_JSON_LITERALS), "oTksh", style)
+    if IS_FAST and isinstance(records, PackedRecords) and keys is None and values is None:
+        style = Style.JSON_BASE64 if encoding is Encoding.BASE64 else Style.JSON
+        lines = write_lines(records, (start, *_JSON_LITERALS), "oTksh", style)
     else:
         lines = _json_lines(start, records, encoding, keys, values)
     if has_types and keys is not None and values is not None:
@@ -205,9 +190,9 @@ def format_text_lines(
     values: DecodedColumn = None,
 ) -> bytes:
     """Return one line per record: partition, offset, time, key, value and each header, separated by tabs."""
-    if isinstance(records, PackedRecords) and keys is None and values is None:
-        style = _Style.TEXT_BASE64 if encoding is Encoding.BASE64 else _Style.TEXT
-        return _format_packed(records, (b"%d\t" % partition, b"\t", b"\t", b"\t", b"", b"\n"), "oDksh", style)
+    if IS_FAST and isinstance(records, PackedRecords) and keys is None and values is None:
+        style = Style.TEXT_BASE64 if encoding is Encoding.BASE64 else Style.TEXT
+        return write_lines(records, (b"%d\t" % partition, b"\t", b"\t", b"\t", b"", b"\n"), "oDksh", style)
     field = _text_base64 if encoding is Encoding.BASE64 else _text_field
     headers = [_text_headers(pairs, field) if pairs else "" for pairs in records.headers]
     fields = _text_column(records.keys, field, keys), _text_column(records.values, field, values)
@@ -283,8 +268,8 @@ class Template:
         values: DecodedColumn = None,
     ) -> bytes:
         """Fields are raw bytes, and null is empty. For a terminal, they are escaped as in the text format."""
-        if isinstance(records, PackedRecords) and not for_terminal and keys is None and values is None:
-            return _format_packed(records, *self._fill_in(topic, partition), _Style.RAW)
+        if IS_FAST and isinstance(records, PackedRecords) and not for_terminal and keys is None and values is None:
+            return write_lines(records, *self._fill_in(topic, partition), Style.RAW)
         return b"".join(
             self.format_each(topic, partition, records, for_terminal=for_terminal, keys=keys, values=values)
         )

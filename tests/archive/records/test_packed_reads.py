@@ -1,12 +1,9 @@
-"""The C module and the Python code read the same records, and report the same missing offsets and errors."""
+"""Packing, its uncompiled source and the decoding into lists read the same records, and report
+the same missing offsets and errors."""
 
-import os
 import struct
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from ctypes.util import find_library
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
@@ -17,11 +14,11 @@ import zstandard
 
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, random_record
-from tierd import native
+from kit.harnesses.uncompiled import SCALE, needs_compiled, uncompiled
 from tierd.archive.records import batch_decoder, downloads, segment_indexes, segment_reader
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
 from tierd.archive.records.events import MissingCause, MissingRecords
-from tierd.archive.records.packed_records import PackedRecords, encode_payload, summarize
+from tierd.archive.records.packed_records import Column, PackedRecords, encode_payload, summarize
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
@@ -30,10 +27,8 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header, parse_header
 from tierd.storage.format.compression import Codec, compress
 from tierd.storage.format.record_columns import RecordColumns
+from tierd.storage.format.record_walk import RecordPacker
 from tierd.storage.format.records import Record
-
-pytestmark = pytest.mark.skipif(native.compiled is None, reason="needs the C module")
-SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
 
 
 def flatten(events):
@@ -49,10 +44,13 @@ def flatten(events):
     return found, offset
 
 
-def read_with_both(read):
+def read_in_every_way(read):
     result = flatten(read())
+    with uncompiled():
+        assert result == flatten(read())
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(native, "compiled", None)
+        patch.setattr(BatchDecoder, "_pack", lambda self, run, entries, index: (None, index, 0))
+        patch.setattr(segment_reader.SegmentReader, "_add_plain_batches", lambda *args: None)
         assert result == flatten(read())
     return result[0]
 
@@ -128,33 +126,19 @@ def test_mutated_batches_give_the_same_records_and_errors():
             base = parse_header(batches[-1]).next_offset + random.choice([0, 2]) if batches else 0
             batches.append(random_batch(random, base, is_damaged=random.random() < 0.5))
         selection = Selection(**random_filters(random, 15))
-        found = read_with_both(lambda: decode(batches, selection))  # noqa: B023
+        found = read_in_every_way(lambda: decode(batches, selection))  # noqa: B023
         errors += any(isinstance(item, MissingRecords) for item in found)
     assert errors > 300 * SCALE
 
 
-def test_valid_batches_of_every_codec_are_not_left_to_python():
-    assert native.load_codecs() == []
+def test_valid_batches_of_every_codec_are_packed():
     batches = [random_batch(Random(seed), 10 * seed, is_damaged=False) for seed in range(100)]
     batches += [encode_batch([Record(1000 + codec, 0, None, b"abc" * 70_000)], codec=codec) for codec in range(5)]
     assert {type(block.records) for block in decode(batches, Selection())} == {PackedRecords}
-    assert read_with_both(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
+    assert read_in_every_way(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
 
 
-@pytest.mark.skipif(not find_library("zstd"), reason="needs the system's libzstd")
-def test_zstd_is_decoded_in_a_program_that_links_another_version():
-    script = """
-import ctypes, zstandard
-from tierd import native
-ctypes.CDLL("libzstd.so.1", ctypes.RTLD_GLOBAL)
-native.load_codecs()
-assert "zstandard/_cffi" not in open("/proc/self/maps").read()  # it would corrupt the heap, but may not crash
-assert native.compiled.decompress_payload(zstandard.compress(b"abc"), 4) == b"abc"
-"""
-    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
-
-
-def test_batches_that_are_left_to_python_share_a_block():
+def test_batches_that_are_not_packed_share_a_block():
     batches = []
     for offset in range(20):
         batch = encode_batch([Record(offset, 0)], codec=Codec.GZIP)
@@ -180,7 +164,7 @@ def test_zstd_batch_may_exceed_its_window_but_a_match_may_not(window_log):
     payload[5] = 7 << 3  # a window of 128 KiB
     header.attributes, header.size_bytes = Codec.ZSTD, HEADER_BYTES + len(payload)
     batches = [encode_header(header) + payload]
-    found = read_with_both(lambda: decode(batches, Selection()))
+    found = read_in_every_way(lambda: decode(batches, Selection()))
     if window_log == 17:
         assert [record.value for record in found] == [value, value]
         assert isinstance(next(decode(batches, Selection())).records, PackedRecords)
@@ -192,7 +176,7 @@ def test_record_outside_its_batch_is_reported():
     batch = encode_batch([Record(0, 0), Record(5, 0)])
     header = parse_header(batch)
     header.last_offset_delta = 1
-    (missing,) = read_with_both(lambda: decode([encode_header(header) + batch[HEADER_BYTES:]], Selection()))
+    (missing,) = read_in_every_way(lambda: decode([encode_header(header) + batch[HEADER_BYTES:]], Selection()))
     assert (missing.start, missing.stop, missing.detail) == (0, 2, "0: a record has an offset outside its batch")
 
 
@@ -231,7 +215,7 @@ def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypat
                 filters["from_offset"], filters["to_offset"] = sorted(random.sample(range(log.end), 2))
             if "until_ms" in filters:
                 filters["max_lateness_ms"] = 0
-            read_with_both(lambda: archive.read("t", Selection(**filters)).events(skip_missing=True))  # noqa: B023
+            read_in_every_way(lambda: archive.read("t", Selection(**filters)).events(skip_missing=True))  # noqa: B023
             bucket.store.put(key, objects[key], crc32c=crc32c(objects[key]))
 
 
@@ -247,6 +231,7 @@ def test_small_transactional_batches_cost_no_python_each(tmp_path, monkeypatch):
     assert ([record.offset for record in records], len(checked)) == (list(range(0, 200, 4)), 1)
 
 
+@needs_compiled
 @pytest.mark.parametrize("has_threads", [True, False])
 def test_blocks_are_formatted_ahead_in_order_and_precede_an_error(monkeypatch, has_threads):
     threads, pulled, lines = set(), [], []
@@ -280,18 +265,23 @@ def test_blocks_are_formatted_ahead_in_order_and_precede_an_error(monkeypatch, h
 
 
 def test_positions_outside_the_data_are_refused():
-    for at, length in ((4, 1), (0, 5), (2**32 - 1, 2), (0, -2)):
-        with pytest.raises(ValueError, match="do not match"):
-            native.compiled.column_list((b"data", struct.pack("qqIi16x", 0, 0, at, length)), 2)
+    for at, length in ((4, 1), (0, 5), (2**31 - 1, 2)):
+        records = PackedRecords(b"data", struct.pack("qqii16x", 0, 0, at, length), b"")
+        with pytest.raises(IndexError):
+            records.keys  # noqa: B018
+        with pytest.raises(IndexError):
+            records.arrow_buffers(Column.KEYS)
+        with pytest.raises(IndexError):
+            encode_payload(records, 0)
     batch = encode_batch([Record(0, 0)])
     for position in (-1, 1, 2**62):
         run = BatchRun(0, 1)
         run.add(parse_header(batch), position)
-        result = native.compiled.decode_batches(batch, run.entries[0], 0, 100, (0, 1, 0, 1, None, None, ()))
-        assert result == ((b"", b""), 0)
+        result = RecordPacker((0, 1), (0, 1), None, None, ()).pack(batch, run.entries[0], 0, 100)
+        assert result == ((b"", b"", b""), 0)
 
 
-def test_packed_records_are_summarized_and_encoded_as_in_python():
+def test_packed_records_are_summarized_and_encoded_like_lists():
     for seed in range(300 * SCALE):
         random = Random(seed)
         for block in decode([random_batch(random, 0, is_damaged=seed % 2 == 1)], Selection()):
@@ -301,22 +291,19 @@ def test_packed_records_are_summarized_and_encoded_as_in_python():
                 assert encode_payload(records, base_ms) == encode_payload(lists, base_ms), seed
 
 
-def test_arbitrary_rows_are_encoded_within_their_data():
-    for seed in range(300 * SCALE):
-        random = Random(seed)
-        data = bytes(random.choices([0, 1, 2, 4, 0x80, 0xFF], k=40))
-        spans = [(at, random.randint(-1, 40 - at)) for at in random.choices(range(41), k=3)]
-        numbers = random.choices([-(2**63), -1, 0, 2**63 - 1], k=3)
-        packed = data, struct.pack("qqIiIiIi", *numbers[:2], *spans[0], *spans[1], *spans[2]) * 2
-        content_bytes = sum(max(length, 0) for _, length in spans)
-        assert 14 <= native.compiled.summarize_packed(packed)[0] <= 2 * (7 + content_bytes)
-        assert (
-            2 * (7 + content_bytes)
-            <= len(native.compiled.encode_packed(packed, numbers[2]))
-            <= 2 * (17 + content_bytes)
-        )
-    for function, *arguments in ((native.compiled.summarize_packed,), (native.compiled.encode_packed, 0)):
-        with pytest.raises(ValueError, match="do not match"):
-            function((b"data", struct.pack("qqIi16x", 0, 0, 4, 1)), *arguments)
-    with pytest.raises(ValueError, match="no records"):
-        native.compiled.summarize_packed((b"", b""))
+@needs_compiled
+def test_thread_ends_after_an_interrupt_during_its_start(monkeypatch):
+    threads, start = [], threading.Thread.start
+
+    def start_and_interrupt(thread):
+        threads.append(thread)
+        thread.daemon = True  # so that a failure does not hang the test run
+        start(thread)
+        raise KeyboardInterrupt
+
+    batch_decoder._pool.cache_clear()
+    monkeypatch.setattr(threading.Thread, "start", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        BatchDecoder(0, Selection(), 1000, None, pytest.fail)._submit(BatchRun(0, 1, entries=[b""]))
+    threads[0].join(10)
+    assert not threads[0].is_alive()

@@ -1,8 +1,7 @@
-"""Scans of batches and records give the same results and errors with the C module as without it."""
+"""Scans of batches and records give the same results and errors compiled and uncompiled, also on mutated input."""
 
-import os
 import struct
-from dataclasses import astuple, replace
+from dataclasses import replace
 from itertools import accumulate
 from random import Random
 
@@ -14,7 +13,7 @@ from kit.builders import legacy
 from kit.checkers.file_formats import mutations
 from kit.harnesses.compaction import run_job
 from kit.harnesses.records import T0_MS, random_record
-from tierd import native
+from kit.harnesses.uncompiled import SCALE, needs_compiled, uncompiled
 from tierd.archive.verify import content_check
 from tierd.archive.verify.content_check import ExpectedSegment, check_content
 from tierd.archive.verify.missing_offsets import Coverage
@@ -23,11 +22,11 @@ from tierd.base.ids import Uuid
 from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.storage.compaction.job import CleanJob, SourceSegment
-from tierd.storage.compaction.key_extraction import extract_keys
-from tierd.storage.compaction.raw_records import parse_raw_records, records_at
-from tierd.storage.format import segment_scan, smallest_timestamp
+from tierd.storage.compaction.raw_records import extract_keys, parse_raw_records, records_at
+from tierd.storage.format import batch_walk, segment_scan, smallest_timestamp
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL, parse_header
+from tierd.storage.format.batch_walk import walk_bounds, walk_headers
 from tierd.storage.format.compression import Codec, compress, decompress
 from tierd.storage.format.records import Record, encode_records
 from tierd.storage.format.txn_index import AbortedEntry
@@ -38,8 +37,6 @@ from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
 from tierd.tiering.upload.batch_validator import BatchValidator
 
-pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
-SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
 BASE = 100
 HEADER_FIELDS = [(0, 8), (8, 4), (12, 4), (16, 1), (21, 2), (23, 4), (27, 8), (35, 8), (43, 8), (57, 4)]
 
@@ -52,10 +49,9 @@ def outcome(function, *args):
 
 
 def assert_same(seed, function, *args):
-    """Return the result of *function*, or its error, after comparing it with that of the Python code."""
+    """Return the result of *function*, or its error, after comparing it with that of the uncompiled source."""
     compiled = outcome(function, *args)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(native, "compiled", None)
+    with uncompiled():
         assert compiled == outcome(function, *args), f"seed {seed}"
     return compiled
 
@@ -140,19 +136,32 @@ def test_walk_returns_the_headers_of_batches_of_every_size():
         encode_batch([Record(n, -5, None, random.randbytes(size))], base_sequence=n) for n, size in enumerate(sizes)
     ]
     log, stops = b"".join(batches), accumulate(map(len, batches))
-    rows = list(struct.iter_unpack("15q", native.compiled.walk_batches(log, 7, 0, 2**70)))
-    assert rows == [
-        (*astuple(h), h.next_offset, 7 + stop) for (_, h), stop in zip(iter_batches(log), stops, strict=True)
-    ]
+    headers = [header for _, header in iter_batches(log)]
+    assert list(walk_headers(memoryview(log), 0, 2**70)) == headers
+    assert walk_bounds(memoryview(log), 7, 0, 2**70)[2].tolist() == [7 + stop for stop in stops]
     for at in range(len(log) - 70_000, len(log), 499):
         damaged = log[:at] + bytes([log[at] ^ 1]) + log[at + 1 :]
-        assert len(native.compiled.walk_batches(damaged, 0, 0, 100)) == 120 * (len(batches) - 1)
+        assert list(walk_headers(memoryview(damaged), 0, 100)) == headers[:-1]
 
 
-@pytest.mark.parametrize("position", [-1, 2**63])
-def test_walk_refuses_an_impossible_position(position):
-    with pytest.raises(ValueError, match="out of range"):
-        native.compiled.walk_batches(b"", position, 0, 1)
+def test_small_batches_end_at_the_first_wrong_crc():
+    """Their CRCs are checked together. The same damage in two batches must not cancel out."""
+    batches = [encode_batch([Record(n, T0_MS, None, b"value")]) for n in range(600)]
+    for seed, random in cases(300):
+        damaged, at = sorted(random.sample(range(600), random.randint(1, 3))), random.randrange(17, len(batches[0]))
+        log, bit = bytearray(b"".join(batches)), 1 << random.randrange(8)
+        for number in damaged:
+            log[number * len(batches[0]) + at] ^= bit
+        assert len(walk_bounds(memoryview(log), 0, 0, 600)[0]) == damaged[0], seed
+
+
+@needs_compiled
+def test_small_batches_share_calls_of_crc32c(monkeypatch):
+    calls = []
+    monkeypatch.setattr(batch_walk, "crc32c", lambda *args: calls.append(1) or crc32c(*args))
+    log = b"".join(encode_batch([Record(n, T0_MS)]) for n in range(1000))
+    assert len(walk_bounds(memoryview(log), 0, 0, 1000)[0]) == 1000
+    assert len(calls) < 20
 
 
 def test_segment_scan(monkeypatch):
@@ -241,7 +250,7 @@ def test_timestamp_scan_of_small_compressed_batches_stays_within_its_limit(monke
     pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - n)] for n in range(BASE, 200, 2)]
     raw = b"".join(encode_batch(pair, codec=Codec.SNAPPY) for pair in pairs)
     assert validate_upload(raw, 200, 1000)[0] == T0_MS - 198
-    monkeypatch.setattr(native, "compiled", None)
+    monkeypatch.setattr(smallest_timestamp, "_WORK_PER_STORED_BYTE", 4)
     assert validate_upload(raw, 200, 1000)[0] is None
 
 
@@ -280,6 +289,7 @@ def test_zstd_match_beyond_the_window_is_refused():
     assert assert_same(0, validate_records, memoryview(raw), parse_header(raw), RecordChecks("t-0")).broken
 
 
+@needs_compiled
 @pytest.mark.parametrize(
     ("codec", "count", "value_bytes", "key", "is_inline"),
     [
@@ -302,7 +312,7 @@ def test_records_for_compaction():
     for seed, random in cases(60):
         count = random.choice([1, 3, 70])
         payload = encode_records(random_records(random, 0, count), 0, T0_MS)
-        assert native.compiled.parse_raw_records(payload, range(count))[1] == len(payload)
+        assert len(parse_raw_records(payload, count, "log")) == count
         for raw in (payload, *mutations(payload, 15, seed)):
             numbers = sorted(random.sample(range(count + 1), random.randint(0, count) // 2))
             assert_same(seed, extract_keys, raw, count)

@@ -1,25 +1,21 @@
-"""A mirror writes the same files with the C module as without it."""
+"""A mirror writes the same files on its fast path as on the general one."""
 
-import os
 import shutil
 import struct
 from dataclasses import replace
 from random import Random
 
-import pytest
 from crc32c import crc32c
 
 from kit.builders.logs import SMALL, T0, DataDirectory
-from tierd import native
+from kit.harnesses.uncompiled import SCALE, uncompiled
 from tierd.base.errors import TierdError
-from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.batch_walk import find_last_whole_batch
 from tierd.storage.format.records import Record
 from tierd.storage.log import mirror_appender
 
-pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
-SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
 HEADER_FIELDS = [(0, 8), (8, 4), (12, 4), (16, 1), (21, 2), (23, 4), (27, 8), (35, 8), (43, 8), (57, 4)]
 
 
@@ -85,10 +81,12 @@ def test_files_state_and_errors_are_identical(tmp_path, monkeypatch):
             segment_index_bytes=rng.choice([240, 10_000]),
             index_interval_bytes=rng.choice([0, 150, 4096]),
         )
-        compiled = append_responses(tmp_path / "root", seed, settings, 0.3)
+        result = append_responses(tmp_path / "root", seed, settings, 0.3)
         with monkeypatch.context() as patch:
-            patch.setattr(native, "compiled", None)
-            assert compiled == append_responses(tmp_path / "root", seed, settings, 0.3), f"seed {seed}"
+            patch.setattr(mirror_appender, "prepare_plain_run", lambda *args, **options: None)
+            assert result == append_responses(tmp_path / "root", seed, settings, 0.3), f"seed {seed}"
+        with uncompiled():
+            assert result == append_responses(tmp_path / "root", seed, settings, 0.3), f"seed {seed}"
 
 
 def test_batches_of_idempotent_producers_take_the_fast_path(tmp_path, monkeypatch):
@@ -98,20 +96,12 @@ def test_batches_of_idempotent_producers_take_the_fast_path(tmp_path, monkeypatc
     assert {producer.producer_id for producer in states[-1][2]} == {0, 1, 2, 3}
 
 
-def test_the_last_whole_batch_is_the_same(monkeypatch):
-    for seed in range(300 * SCALE):
-        records = build_response(Random(seed), 0, is_mutated=True)
-        compiled = find_last_whole_batch(records)
-        with monkeypatch.context() as patch:
-            patch.setattr(native, "compiled", None)
-            assert compiled == find_last_whole_batch(records), f"seed {seed}"
-
-
-def test_extreme_arguments_stay_within_the_buffer():
-    extremes = [0, 0, 0, 0, -1, 2**32 - 1, 2**63 - 100, 2**63 - 1, -(2**63)]
+def test_the_last_whole_batch_ends_before_a_cut():
     for seed in range(300 * SCALE):
         rng = Random(seed)
-        offset = rng.choice([0, 2**63 - 100])
-        records = build_response(rng, offset, is_mutated=True)
-        size_bytes, *_ = native.compiled.prepare_plain_run(records, offset, -1, *rng.choices(extremes, k=7))
-        assert 0 <= size_bytes <= len(records)
+        records = build_response(rng, 0, is_mutated=False)
+        cut = rng.randint(0, len(records))
+        bounds = [(at, at + header.size_bytes) for at, header in iter_batches(records)]
+        assert find_last_whole_batch(records[:cut]) == max([(0, 0), *(pair for pair in bounds if pair[1] <= cut)])
+        start, stop = find_last_whole_batch(mutated := build_response(rng, 0, is_mutated=True))
+        assert 0 <= start <= stop <= len(mutated)

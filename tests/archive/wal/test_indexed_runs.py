@@ -1,21 +1,16 @@
-"""A segment from the WAL has the same indexes and producer state with the C module as without it."""
+"""A segment from the WAL has the same indexes and producer state from runs as from single batches."""
 
-import os
 from random import Random
 
-import pytest
 from crc32c import crc32c
 
-from tierd import native
+from kit.harnesses.uncompiled import SCALE, uncompiled
 from tierd.archive.wal.log_history import LogHistory
 from tierd.archive.wal.segment_indexer import SegmentIndexer
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
-
-pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
-SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
 
 
 def build_batch(rng, offset, producers):
@@ -48,12 +43,14 @@ def describe(raw, *, follows_loss):
     return str(error), indexes, totals, history.close_segment(100)
 
 
-def test_same_result(monkeypatch):
+def test_runs_give_the_result_of_single_batches(monkeypatch):
     for seed in range(100 * SCALE):
         rng = Random(seed)
         producers = rng.sample([-1, 0, 1, 2, 251], rng.randint(1, 3))
         raw = b"".join(build_batch(rng, offset, producers) for offset in range(100))
-        compiled = describe(raw, follows_loss=seed % 2)
+        result = describe(raw, follows_loss=seed % 2)
         with monkeypatch.context() as patch:
-            patch.setattr(native, "compiled", None)
-            assert describe(raw, follows_loss=seed % 2) == compiled, seed
+            patch.setattr(SegmentIndexer, "_add_run", lambda *args: False)
+            assert describe(raw, follows_loss=seed % 2) == result, seed
+        with uncompiled():
+            assert describe(raw, follows_loss=seed % 2) == result, seed

@@ -1,23 +1,22 @@
-"""Packed records give the same lists, lines and Arrow arrays as the Python code."""
+"""Packed records give the same lists, lines and Arrow arrays as records in lists."""
 
-import os
 from random import Random
 
 import pyarrow as pa
-import pytest
 
-from tierd import native
+from kit.harnesses.uncompiled import SCALE, uncompiled
+from tierd.archive.records import packed_records
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
-from tierd.archive.records.packed_records import Column, PackedRecords, take
+from tierd.archive.records.packed_records import Column, take
 from tierd.archive.records.selection import Selection
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
+from tierd.tools.export import record_formats
 from tierd.tools.export.record_formats import Encoding, Template, format_json_lines, format_text_lines, name_bytes
 
-pytestmark = pytest.mark.skipif(native.compiled is None, reason="needs the C module")
-ROUNDS = 150 * int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
+ROUNDS = 150 * SCALE
 CODES = [*range(0xA2), *range(0x61B, 0x61E), *range(0x200D, 0x2030), *range(0x2065, 0x206B), 0x7FF, 0x800, 0xD7FF]
 VALID = [chr(code).encode() for code in (*CODES, 0xE000, 0xFFFF, 0x10000, 0x10FFFF)]
 INVALID = (
@@ -34,7 +33,7 @@ def pack(records):
         run.add(parse_header(batch), run.size_bytes)
         run.size_bytes += len(batch)
     (block,) = BatchDecoder(0, Selection(), 1 << 22, None, None).decode(iter([run]))
-    assert isinstance(block.records, PackedRecords)
+    assert isinstance(block.records, packed_records.PackedRecords)
     return block.records
 
 
@@ -56,8 +55,9 @@ def random_columns(random):
     return columns, pack(records)
 
 
-def test_lines_are_identical():
-    for seed in range(ROUNDS):
+def compare_lines(monkeypatch, rounds):
+    monkeypatch.setattr(record_formats, "IS_FAST", True)
+    for seed in range(rounds):
         random = Random(seed)
         plain, packed = random_columns(random)
         for encoding in Encoding:
@@ -66,6 +66,15 @@ def test_lines_are_identical():
         parts = [*(f"%{letter}" for letter in "tpoTkKsSRh%"), "\\n", "\\x00", "é"]
         template = Template("".join(random.choices(parts, k=random.randrange(8))))
         assert template.format("t", 3, packed) == template.format("t", 3, plain), seed
+
+
+def test_lines_are_identical(monkeypatch):
+    compare_lines(monkeypatch, ROUNDS)
+
+
+def test_uncompiled_source_writes_the_same_lines(monkeypatch):
+    with uncompiled():
+        compare_lines(monkeypatch, ROUNDS // 10)
 
 
 def test_lists_and_slices_are_identical():

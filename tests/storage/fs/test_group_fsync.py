@@ -1,4 +1,4 @@
-"""`PosixDisk.fsync_files` gives every file its own fsync and its own error, with and without the C module."""
+"""`PosixDisk.fsync_files` gives every file its own fsync and its own error, compiled or not."""
 
 import errno
 import os
@@ -13,6 +13,7 @@ import pytest
 from kit.fault_injection import mounts
 from tierd import native
 from tierd.base.errors import DiskFull
+from tierd.storage.fs import group_fsync
 from tierd.storage.fs.posix_disk import PosixDisk
 
 PROGRAM = """
@@ -27,10 +28,10 @@ for path, error in PosixDisk().fsync_files(sorted(Path(sys.argv[1]).iterdir())).
 @pytest.fixture(params=["compiled", "python"])
 def disk(request, monkeypatch):
     if request.param == "python":
-        monkeypatch.setattr(native, "compiled", None)
+        monkeypatch.setattr(group_fsync, "IS_AVAILABLE", False)
         monkeypatch.setenv(native.DISABLING_VARIABLE, "1")
-    elif native.compiled is None:
-        pytest.skip(native.unavailable_reason)
+    elif not group_fsync.IS_AVAILABLE:
+        pytest.skip(native.explain_uncompiled())
     return PosixDisk()
 
 

@@ -7,7 +7,7 @@ segment is evicted. Losses are stored in the catalog and survive a restart. Even
 import json
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from tierd.archive.catalog.catalog import Catalog
@@ -38,6 +38,8 @@ class Fault:
 
     kind: FaultKind
     why: str
+    needs_read: bool = field(default=False, compare=False)
+    """Whether only a read may clear it. A row that is loaded from a head does not have the size of its manifest."""
 
     def __str__(self) -> str:
         return self.why
@@ -97,6 +99,8 @@ class LostSegments:
             if fault is None:
                 self._drop(part, row.remote.segment_id)
                 continue
+            if fault.needs_read:
+                self._corrupt[row.remote.segment_id] = fault
             self._add(row, fault)
             if (times := self._log_throttle.failed(row.remote.segment_id)) is not None:
                 fields = {"partition": name, "base": row.remote.base, "next_base": row.remote.next_base, "times": times}
@@ -188,5 +192,6 @@ def find_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> Fault | None:
             fault_kind = FaultKind.MISSING_MANIFEST if kind is ObjectKind.MANIFEST else FaultKind.DAMAGED
             return Fault(fault_kind, f"{key} is missing from the bucket")
         if sizes[key] != size and (size or kind is not ObjectKind.MANIFEST):
-            return Fault(FaultKind.DAMAGED, f"{key} has {sizes[key]} bytes, but {size} were uploaded")
+            why = f"{key} has {sizes[key]} bytes, but {size} were uploaded"
+            return Fault(FaultKind.DAMAGED, why, needs_read=kind is ObjectKind.MANIFEST)
     return None

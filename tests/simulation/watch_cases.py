@@ -79,6 +79,14 @@ class Case(Scenario):
         self.cluster.elect(self.partition, self.new.broker.id)
         self.ledger.follow_cluster()
 
+    def delete_local_copies(self):
+        """Leave the records only in the bucket, so that no segment can be uploaded again."""
+        self.cluster.delete_records(self.partition, self.partition.leader.end)
+        for node in self.nodes:
+            self.cluster.apply_retention(self.partition, node.broker.id, self.partition.leader.end)
+            node.broker.files.delete_renamed()
+        kernel.sleep(30)
+
     def finish(self):
         self._settle(())
         self._converge()
@@ -606,10 +614,7 @@ def leader_reports_a_damaged_older_segment(rng, root, *, is_deleted):
     case = Case(rng, root)
     case.produce(10)
     case.archive(case.old)
-    case.cluster.delete_records(case.partition, 12)
-    for node in case.nodes:
-        case.cluster.apply_retention(case.partition, node.broker.id, 0)
-    kernel.sleep(90)
+    case.delete_local_copies()
     store, key = case.bucket.store, case.bucket.keys(".log")[0]
     info, raw = store.get_with_info(key)
     store.delete([key]) if is_deleted else store.keep(key, raw[::-1], info.metadata)
@@ -624,6 +629,39 @@ def leader_reports_a_damaged_older_segment(rng, root, *, is_deleted):
     store.keep(key, raw, info.metadata)
     kernel.sleep(70)
     assert not (found := check("verify", "--deep")), found
+
+
+def leader_remembers_a_truncated_manifest(rng, root):
+    """A startup loads the segment from the head, which does not have the size of its manifest."""
+    case = Case(rng, root)
+    case.delete_local_copies()
+    store, key = case.bucket.store, case.bucket.keys(".rsm-manifest")[0]
+    info, raw = store.get_with_info(key)
+    store.keep(key, raw[:7], info.metadata)
+    case.old.command("sweep")
+    case.old.stop()
+    case.start(case.old)
+    kernel.sleep(20)
+    assert (found := [row["offsets"] for row in case.old.command("status")[1]["problems"]]) == [[0, 1]], found
+    store.keep(key, raw, info.metadata)
+    kernel.sleep(90)
+    assert not (found := case.old.command("status")[1]["problems"]), found
+
+
+def leader_checks_a_segment_that_the_indexer_cannot_read(rng, root):
+    case = Case(rng, root)
+    case.delete_local_copies()
+    case.old.stop()
+    store, key = case.bucket.store, case.bucket.keys(".log")[0]
+    info, raw = store.get_with_info(key)
+    store.keep(key, raw[::-1], info.metadata)
+    store.delete(case.bucket.keys(".keys"))
+    case.old.settings |= {"remote.index.topics": "t", "remote.index.interval.ms": 10_000}
+    case.start(case.old)
+    kernel.sleep(40)
+    assert case.old.command("gaps", "accept", "t", "--why", "simulated")[0] == 0
+    kernel.sleep(40)
+    assert (health := case.old.command("status")[1]["health"])["status"] == "ok", health
 
 
 def watch_misses_a_discarded_later_value(rng, root, *, stopped, kept="x", ends_with_hole=False):
@@ -728,6 +766,8 @@ CASES = {
     "leader_rewrites_a_corrupt_topic_file": leader_rewrites_a_corrupt_topic_file,
     "leader_reports_a_missing_older_segment": partial(leader_reports_a_damaged_older_segment, is_deleted=True),
     "leader_reports_a_corrupt_older_segment": partial(leader_reports_a_damaged_older_segment, is_deleted=False),
+    "leader_remembers_a_truncated_manifest": leader_remembers_a_truncated_manifest,
+    "leader_checks_a_segment_that_the_indexer_cannot_read": leader_checks_a_segment_that_the_indexer_cannot_read,
     "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
     "pins_of_an_unknown_deleted_topic_block_no_recovery": pins_of_an_unknown_deleted_topic_block_no_recovery,
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,

@@ -3,19 +3,23 @@
 import asyncio
 import os
 
+from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.base.log_output import configure_logging
 from tierd.config.model import Settings
 from tierd.ipc.child_main import child_arguments, run_child
-from tierd.tierer.indexer.messages import IndexTopic
-from tierd.tiering.indexing.report import IndexReport
+from tierd.tierer.indexer.messages import IndexResult, IndexTopic
 from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
 
 
-def _index(request: IndexTopic) -> IndexReport:
+def _index(request: IndexTopic) -> IndexResult:
     assert request.remote.url is not None
     with open_for_indexing(Settings.model_construct(remote=request.remote), request.remote.url) as (bucket, archive):
         archived = archive.topic(request.topic).partitions
-        return index_topic(bucket, archive, request.topic, tuple(n for n in request.partitions if n < len(archived)))
+        partitions = tuple(n for n in request.partitions if n < len(archived))
+        missing: list[MissingRecords] = []
+        report = index_topic(bucket, archive, request.topic, partitions, on_missing=missing.extend)
+    damaged = (item for item in missing if item.cause in (MissingCause.CORRUPT, MissingCause.GAP))
+    return IndexResult(report, tuple((item.partition, item.start, item.stop) for item in damaged if item.stop))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,14 @@ from tierd.tiering.indexing.report import IndexReport
 
 
 @dataclass(frozen=True)
-class IndexTopic(Request[IndexReport]):
+class IndexResult:
+    report: IndexReport
+    damaged: tuple[tuple[int, int, int], ...]
+    """The partition, start and stop of each range whose objects were missing or corrupt."""
+
+
+@dataclass(frozen=True)
+class IndexTopic(Request[IndexResult]):
     remote: RemoteSettings
     topic: str
     """The name, a dot and the id."""

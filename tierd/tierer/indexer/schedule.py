@@ -4,9 +4,10 @@ import asyncio
 import logging
 import sys
 from collections import defaultdict
+from collections.abc import Callable
 
 from tierd.base.errors import TierdError, WorkerGone
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import matches_any
 from tierd.ipc.child_process import ChildProcess
 from tierd.remote.status.failures import Operation
@@ -23,8 +24,10 @@ _STOP_CHECK_S = 1
 class ScheduledIndexer:
     """Indexes the partitions that this tierer uploads, so in watch mode each broker takes those that it leads."""
 
-    def __init__(self, context: TiererContext) -> None:
+    def __init__(self, context: TiererContext, recheck_range: Callable[[PartitionId, int, int], object]) -> None:
+        """*recheck_range* gets the damaged offsets. They fail each run until they are repaired or accepted as lost."""
         self._context = context
+        self._recheck_range = recheck_range
         self._child = ChildProcess("the indexer", _COMMAND, context.clock, WorkerGone)
         self._started_ms: int | None = None
 
@@ -97,7 +100,11 @@ class ScheduledIndexer:
         if self._child.exited.is_set():
             await self._child.reap()
             await self._child.start()
-        report = await self._child.rpc.call(IndexTopic(self._context.options.remote, f"{name}.{topic_id}", partitions))
+        result = await self._child.rpc.call(IndexTopic(self._context.options.remote, f"{name}.{topic_id}", partitions))
+        for partition, start, stop in result.damaged:
+            if self._context.ownership.owns(part := PartitionId(topic_id, partition)):
+                self._recheck_range(part, start, stop)
+        report = result.report
         if report.segments:
             log.info("extended the key index", extra={"topic": name, "segments": report.segments})
         if report.failures:

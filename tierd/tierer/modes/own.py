@@ -53,7 +53,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
             list_scanned=lambda: (),
             describe_own=tierer.describe_stored_report,
         )
-    process.spawn(ScheduledIndexer(tierer.context).run())
+    process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache, tierer.wal_eraser)
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms, plan.local)))

@@ -63,7 +63,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     eraser = WatchEraser(tierer, poller.rescan)
     poller.on_erased = eraser.observe
     process.spawn(eraser.run())
-    process.spawn(ScheduledIndexer(tierer.context).run())
+    process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms)))
     register_erase_handlers(process, eraser)
 

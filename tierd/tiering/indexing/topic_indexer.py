@@ -1,6 +1,6 @@
 """Builds or extends the key index of a topic, one partition after another. Blocking."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import tee
@@ -48,10 +48,11 @@ def index_topic(
     check: bool = False,
     on_progress: ProgressCallback = lambda *_: None,
     on_planned: Callable[[SegmentRead], object] = lambda _: None,
+    on_missing: Callable[[Sequence[MissingRecords]], object] = lambda _: None,
 ) -> IndexReport:
     """Index what *archive* finds of a topic, and write to *bucket*. Raises UsageError and the store's errors.
 
-    A dry run passes each read that it omits to *on_planned*.
+    A dry run passes each read that it omits to *on_planned*. *on_missing* gets each partition's unreadable offsets.
     """
     topic, report = archive.topic(name), IndexReport()
     logs = [plan.log for plan in archive.read(name, Selection(partitions=partitions)).plans]
@@ -68,13 +69,15 @@ def index_topic(
                 report.segments += 1
                 report.source_bytes += read.size_bytes
         else:
-            _extend(archive.inventory.bucket, index, report, on_progress)
+            on_missing(_extend(archive.inventory.bucket, index, report, on_progress))
         index.add_totals(report)
     return report
 
 
-def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progress: ProgressCallback) -> None:
-    """Report a segment that cannot be read and continue, but raise the errors of writing the index."""
+def _extend(
+    bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progress: ProgressCallback
+) -> list[MissingRecords]:
+    """Report and return the offsets that cannot be read, but raise the errors of writing the index."""
     plan = index.plan()
     log, before_bytes, total_bytes = plan.log, report.source_bytes, plan.size_bytes
     missing: list[MissingRecords] = []
@@ -111,3 +114,4 @@ def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progr
         group.shutdown(wait=False, cancel_futures=True)
     for problem in (*missing, *index.problems):
         report.add_problem(problem)
+    return missing

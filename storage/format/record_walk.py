@@ -152,6 +152,9 @@ class RecordCursor:
         """Return a varint of up to 5 bytes, still zigzag-encoded."""
         at: cython.Py_ssize_t = self.at
         byte: cython.longlong = self.data[at]
+        if byte < 0x80:  # nearly all lengths and deltas
+            self.at = at + 1
+            return byte
         value: cython.longlong = byte & 0x7F
         shift: cython.int = 7
         while byte > 0x7F:

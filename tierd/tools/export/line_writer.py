@@ -33,8 +33,6 @@ class Style(IntEnum):
 _DAY_MS = cython.declare(cython.longlong, 86_400_000)
 _YEAR_10000_MS = cython.declare(cython.longlong, 253_402_300_800_000)
 _WORD_BYTES = cython.declare(cython.int, 8)
-_EACH_BYTE = cython.declare(cython.ulonglong, 0x0101_0101_0101_0101)
-_HIGH_BITS = cython.declare(cython.ulonglong, 0x8080_8080_8080_8080)
 _PIECE_BYTES = cython.declare(cython.int, 16 * 1024)
 """A long field is escaped in pieces, because space for the worst case is reserved."""
 
@@ -46,11 +44,11 @@ class _Escapes:
 
     words: cython.ulonglong[256]
     lengths: cython.uchar[256]
-    delimiters: cython.ulonglong
-    """Eight times the one printable character that is escaped besides the backslash."""
+    delimiter: cython.uchar
+    """The one printable character that is escaped besides the backslash."""
 
     def __init__(self, escapes: Mapping[int, bytes], delimiter: bytes) -> None:
-        self.delimiters = int.from_bytes(8 * delimiter)
+        self.delimiter = delimiter[0]
         texts = [escapes.get(code) or bytes([code]) for code in range(256)]
         self.words = [int.from_bytes(text.ljust(_WORD_BYTES), sys.byteorder) for text in texts]
         self.lengths = [len(text) for text in texts]
@@ -195,8 +193,9 @@ class _Writer:
     @cython.exceptval(-1)
     def _write_digits(self, number: cython.ulonglong, width: cython.int) -> cython.int:
         self._reserve(width)
+        out: cython.p_uchar = cython.address(self.out[self.to]) if cython.compiled else memoryview(self.out)[self.to :]
         for place in range(width - 1, -1, -1):
-            self.out[self.to + place] = ord("0") + number % 10
+            out[place] = ord("0") + number % 10
             number //= 10
         self.to += width
         return 0
@@ -280,13 +279,14 @@ class _Writer:
     @cython.nogil
     @cython.exceptval(-1)
     def _skip_ascii(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.Py_ssize_t:
-        if cython.compiled:
-            word: cython.ulonglong = 0
-            while at + 8 <= min(stop, len(self.data)):
-                memcpy(cython.address(word), cython.address(self.data[at]), 8)
-                if word & _HIGH_BITS:
-                    break
-                at += 8
+        while cython.compiled and at + 16 <= min(stop, len(self.data)):
+            block: cython.p_const_uchar = cython.address(self.data[at])
+            bits: cython.uchar = 0
+            for place in range(16):
+                bits |= block[place]
+            if bits > 0x7F:
+                break
+            at += 16
         while at < stop and self.data[at] < 0x80:
             at += 1
         return at
@@ -448,16 +448,15 @@ def _escape(
     at: cython.Py_ssize_t = 0
     to: cython.Py_ssize_t = 0
     if cython.compiled:
-        word: cython.ulonglong = 0
-        while length - at >= 8:
-            memcpy(cython.address(word), data + at, 8)
-            if _is_plain(word, escapes):
-                memcpy(out + to, data + at, 8)
-                to += 8
+        while length - at >= 32:  # for shorter blocks, the branch is hard to predict in JSON values
+            if _is_plain(data + at, escapes):
+                memcpy(out + to, data + at, 32)
+                to += 32
             else:
-                for place in range(8):
-                    to = _escape_byte(data[at + place], escapes, out, to)
-            at += 8
+                for eighth in range(at, at + 32, 8):
+                    for place in range(8):
+                        to = _escape_byte(data[eighth + place], escapes, out, to)
+            at += 32
     for rest in range(at, length):
         to = _escape_byte(data[rest], escapes, out, to)
     return to
@@ -467,13 +466,13 @@ def _escape(
 @cython.inline
 @cython.nogil
 @cython.exceptval(check=False)
-def _is_plain(word: cython.ulonglong, escapes: _Escapes) -> cython.bint:
-    """Return whether all eight bytes are printable ASCII without an escape. Adding to each sets its high bit or not."""
-    low: cython.ulonglong = word & ~_HIGH_BITS
-    is_printable: cython.ulonglong = ~word & (low + 0x60 * _EACH_BYTE) & ~(low + _EACH_BYTE)
-    is_no_backslash: cython.ulonglong = (low ^ ord("\\") * _EACH_BYTE) + 0x7F * _EACH_BYTE
-    is_no_delimiter: cython.ulonglong = (low ^ escapes.delimiters) + 0x7F * _EACH_BYTE
-    return is_printable & is_no_backslash & is_no_delimiter & _HIGH_BITS == _HIGH_BITS
+def _is_plain(data: cython.p_const_uchar, escapes: _Escapes) -> cython.bint:
+    """Return whether 32 bytes are printable ASCII without an escape. The C compiler makes vector code of this loop."""
+    is_special: cython.uchar = 0
+    for place in range(32):
+        byte: cython.uchar = data[place]
+        is_special |= (byte < 0x20) | (byte > 0x7E) | (byte == ord("\\")) | (byte == escapes.delimiter)
+    return not is_special
 
 
 @cython.cfunc

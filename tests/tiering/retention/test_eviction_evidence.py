@@ -71,9 +71,9 @@ class Installation:
         return damaged
 
     def forget_manifests(self):
-        """Make the catalog that of an earlier release."""
+        """Make the catalog that of an earlier release, after its migration."""
         with closing(sqlite3.connect(self.root / "state" / "catalog.sqlite")) as db:
-            db.executescript("ALTER TABLE segments DROP manifest_etag; ALTER TABLE segments DROP manifest_crc")
+            db.executescript("UPDATE segments SET manifest_etag = NULL, manifest_crc = NULL")
 
     def verify(self, keys, depth=DEEP):
         report = VerifyHarness(Bucket(self.store, KEYS, "memory:", keys))(depth)

@@ -17,9 +17,9 @@ DEV := $(VENV)/.installed-dev
 COMPILED := $(subst .,/,$(shell sed -n 's/^    "\(tierd\.[a-z_.]*\)",$$/\1/p' tierd/native/__init__.py))
 BINARIES := $(COMPILED:=.*.so) tierd/native/*.so
 COMPILED_TESTS := tests/storage/format/test_batch_walk.py tests/storage/format/test_records.py \
-	tests/storage/log/test_plain_runs.py tests/storage/fs/test_group_fsync.py tests/archive/wal/test_indexed_runs.py \
-	tests/archive/records/test_packed_reads.py tests/archive/records/test_shared_key_hashes.py \
-	tests/archive/key_index/test_hashes.py tests/tools/export/test_line_writer.py
+	tests/storage/log/test_plain_runs.py tests/storage/fs/test_group_fsync.py tests/reader/wal/test_indexed_runs.py \
+	tests/query/records/test_packed_reads.py tests/query/records/test_shared_key_hashes.py \
+	tests/reader/test_hashes.py tests/query/export/test_line_writer.py
 
 # Packages are installed without bytecode, which is faster. Python then caches the modules that are really imported.
 unexport PYTHONDONTWRITEBYTECODE
@@ -39,9 +39,9 @@ test: $(TEST)
 
 test-python: $(TEST)
 	TIERD_NO_EXTENSIONS=1 $(PYTEST) -m "not integration and not full and not chaos" \
-		tests/archive/records/test_reader.py tests/archive/records/test_key_lookup.py tests/cli/commands/test_cat.py \
-		tests/tools/export/test_exporter.py tests/archive/verify/test_content_check.py tests/tools/restore/test_restorer.py \
-		tests/storage/compaction/test_cleaner.py tests/storage/format/test_segment_scan.py tests/worker
+		tests/query/records/test_reader.py tests/query/test_key_lookup.py tests/cli/commands/test_cat.py \
+		tests/query/export/test_exporter.py tests/reader/verify/test_content_check.py tests/recovery/restore/test_restorer.py \
+		tests/storage/compaction/test_cleaner.py tests/storage/format/test_segment_scan.py tests/broker/worker
 
 # Real servers on a shared machine can fail for reasons of their own. A failed test runs once more, five tests at most,
 # and both tracebacks are shown.
@@ -78,7 +78,7 @@ fuzz-native: $(TEST)
 		$(COMPILED_TESTS)
 
 fuzz: fuzz-native
-	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_fuzzing.py tests/broker/test_fuzz.py \
+	$(RUN) -m pytest -q -m full --timeout 7200 tests/protocol/test_fuzzing.py tests/broker/test_fuzz.py \
 		tests/storage/format/test_legacy_fuzz.py tests/kafka_client/test_fuzz.py
 
 peers: $(DEV)

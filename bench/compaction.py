@@ -21,8 +21,8 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.cli.common.control_client import send_request
 from tierd.storage.format.batch import encode_batch
-from tierd.storage.format.checkpoint_files import parse_checkpoint
 from tierd.storage.format.file_names import CLEANER_CHECKPOINT, Suffix, partition_directory
+from tierd.storage.format.metadata_files import parse_checkpoint
 from tierd.storage.format.records import Record
 
 BATCH_BYTES = 64 * 1024

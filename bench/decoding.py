@@ -27,10 +27,10 @@ from bench.reading.topic import END_MS, make_headers, make_value
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.builders.schema_records import Registry, frame, record, upload_topic
 from kit.harnesses.record_outputs import upload
+from tierd.query.schemas.protobuf_compiler import compile_files
+from tierd.query.schemas.protobuf_format import MessageTypes
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.schemas.protobuf_compiler import compile_files
-from tierd.tools.schemas.protobuf_types import MessageTypes
 
 _PLAIN = "plain"
 _BATCH_RECORDS = 100

@@ -22,8 +22,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import encode_checkpoint, parse_checkpoint
 from tierd.storage.format.file_names import Suffix, parse_segment_file
+from tierd.storage.format.metadata_files import encode_checkpoint, parse_checkpoint
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 from tierd.storage.logdir.log_directory import LogDirectory
 

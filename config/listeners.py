@@ -1,15 +1,21 @@
-"""Settings of the Kafka listeners: addresses, TLS, SASL and connection limits."""
+"""Settings of the Kafka listeners: addresses, TLS, SASL, connection limits and authorization."""
 
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import SecretStr
 
+from tierd.base.session import Principal
 from tierd.config.location_types import Address, FilePath, HostPort, Secret
-from tierd.config.section import Section, Setting
+from tierd.config.problems import Section, Setting
 from tierd.config.topic_settings import GIB, KIB, MIB
+from tierd.config.units import parse_list
 from tierd.config.value_types import BYTES, INT_MAX, MILLIS, SECONDS, Boolean, Choice, ChoiceSet, Number, Text, TextList
 
+# --- Settings of the Kafka listeners: addresses, TLS, SASL and connection limits.
 _LISTEN = HostPort("127.0.0.1", 9092)
 PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
@@ -241,3 +247,130 @@ class Listener(Endpoint):
     def named(self) -> str:
         """The listener's effective name in upper case. It defaults to the security protocol."""
         return (self.name or self.security_protocol).upper()
+
+
+# --- Kafka's `ssl.principal.mapping.rules`, which map a client certificate's subject to a user name.
+_RULE = re.compile(
+    r"\s*(?:(?P<default>DEFAULT)|RULE:(?P<pattern>(?:\\.|[^\\/])*)/(?P<into>(?:\\.|[^\\/])*)/(?P<case>[LU]?))\s*(?:,|$)"
+)
+_GROUP_REFERENCE = re.compile(r"\\(.)|\$\{(\w+)\}|\$(\d+)")
+
+
+@dataclass(frozen=True, slots=True)
+class MappingRule:
+    """One principal mapping rule.
+
+    It replaces a name that fully matches *pattern* with *into*. Without a pattern (DEFAULT), the name is kept.
+    """
+
+    pattern: re.Pattern[str] | None = None
+    into: str = ""
+    case: str = ""
+    """L or U converts the result to lowercase or uppercase."""
+
+    def apply(self, name: str) -> str | None:
+        """Return the user name for the certificate subject *name*, or None if the rule does not match it."""
+        if self.pattern is None:
+            return name
+        if self.pattern.fullmatch(name) is None:
+            return None
+        result = self.pattern.sub(lambda match: _expand_replacement(self.into, match), name)
+        return {"L": str.lower, "U": str.upper}.get(self.case, str)(result)
+
+
+def parse_rules(text: str) -> tuple[MappingRule, ...]:
+    """Parse `ssl.principal.mapping.rules`. Raise ValueError for an invalid rule or regular expression."""
+    rules = []
+    position = 0
+    while position < len(text):
+        match = _RULE.match(text, position)
+        if match is None:
+            raise ValueError(f"invalid rule: {text[position:].strip()}")
+        position = match.end()
+        if match["default"]:
+            rules.append(MappingRule())
+            continue
+        try:
+            pattern = re.compile(
+                match["pattern"].replace("(?<", "(?P<").replace("(?P<=", "(?<=").replace("(?P<!", "(?<!")
+            )
+        except re.error as error:
+            raise ValueError(f"{match['pattern']} is not a regular expression: {error}") from error
+        rules.append(MappingRule(pattern, match["into"], match["case"]))
+    return tuple(rules)
+
+
+def map_principal(rules: Sequence[MappingRule], name: str) -> str | None:
+    """Apply the first rule that matches *name*. Return None if none does."""
+    return next((result for rule in rules if (result := rule.apply(name)) is not None), None)
+
+
+def _expand_replacement(into: str, match: re.Match[str]) -> str:
+    r"""Expand `$1`, `${name}` and `\\x` as Java does. A reference to a nonexistent group is left unchanged."""
+
+    def expand(reference: re.Match[str]) -> str:
+        literal, name, digits = reference.groups()
+        if literal is not None:
+            return str(literal)
+        if name is not None:
+            return match[name] or "" if name in match.re.groupindex else str(reference[0])
+        count = next((n for n in range(len(digits), 0, -1) if int(digits[:n]) <= match.re.groups), 0)
+        return (match[int(digits[:count])] or "") + digits[count:] if count else str(reference[0])
+
+    return _GROUP_REFERENCE.sub(expand, into)
+
+
+# --- Settings for authorization (ACLs), client quotas and the audit log.
+@dataclass(frozen=True, slots=True)
+class Principals:
+    """The type of a list of principals, written as `User:alice;User:bob` or as a TOML list."""
+
+    @property
+    def allowed(self) -> str:
+        return "list of TYPE:NAME, separated by semicolons"
+
+    def read(self, raw: object) -> tuple[Principal, ...]:
+        return tuple(map(Principal.parse, parse_list(raw, separator=";")))
+
+    def show(self, value: object) -> str:
+        return ";".join(map(str, value)) if isinstance(value, tuple) else str(value)
+
+
+class AccessSettings(Section):
+    authorizer: Annotated[
+        bool | None,
+        Setting(
+            "authorizer.enable",
+            Boolean(),
+            "Enforce ACLs (see kafka-acls). If false, every client may perform every operation. Not set: like false, "
+            "but the listeners stay closed if there are ACLs or super.users.",
+        ),
+    ] = None
+    super_users: Annotated[
+        tuple[Principal, ...],
+        Setting("super.users", Principals(), "Principals that bypass all ACLs, such as User:admin."),
+    ] = ()
+    allow_without_acl: Annotated[
+        bool,
+        Setting(
+            "allow.everyone.if.no.acl.found", Boolean(), "Allow all clients to access a resource that has no ACLs."
+        ),
+    ] = False
+    quota_windows: Annotated[
+        int, Setting("quota.window.num", Number(1, 1000), "Number of windows over which client quotas are measured.")
+    ] = 11
+    quota_window_s: Annotated[
+        int, Setting("quota.window.size.seconds", Number(1, 3600, SECONDS), "Length of each quota window.")
+    ] = 1
+    audit_file: Annotated[
+        Path | None,
+        Setting(
+            "tierd.audit.file",
+            FilePath(),
+            "File for the JSON audit log of administrative operations and denied requests. Reopened after log "
+            "rotation.",
+        ),
+    ] = None
+    audit_log: Annotated[
+        bool, Setting("tierd.audit.log", Boolean(), "Write audit events to the daemon's log on stderr.")
+    ] = False

@@ -5,27 +5,27 @@ and the built-in default. Relative paths in the file are resolved against its di
 current directory. The process environment and /etc are read only through `default_location.with_environment`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
 
 from tierd.base.errors import UsageError
 from tierd.base.text import printable
-from tierd.config.build import build_settings, check_counts
-from tierd.config.cautions import find_unexpanded_references
-from tierd.config.command_line import CommandLineOptions, read_command_line
-from tierd.config.default_location import DIRECTORY_SETTINGS
-from tierd.config.disk_defaults import apply_disk_defaults
-from tierd.config.environment import CONFIG_VARIABLE, read_environment
-from tierd.config.file_access import advise_on_denied_access
-from tierd.config.mode_defaults import apply_mode_defaults
-from tierd.config.mode_scope import find_ignored_settings
+from tierd.config.command_line import DIRECTORY_SETTINGS, CommandLineOptions, read_command_line
+from tierd.config.input_files import advise_on_denied_access
+from tierd.config.location_types import FilePaths, Secret
+from tierd.config.mode_defaults import apply_disk_defaults, apply_mode_defaults, find_ignored_settings
 from tierd.config.model import WATCH, Settings
-from tierd.config.paths import absolute
 from tierd.config.problems import Refusal, SettingProblem, SettingsDraft
-from tierd.config.safety import apply_safety_rules
-from tierd.config.toml_file import parse_file, read_tables
-from tierd.config.validation import find_conflicts
+from tierd.config.source_cluster import Properties
+from tierd.config.toml_file import CONFIG_VARIABLE, parse_file, read_environment, read_tables, with_allowed
+from tierd.config.unknown_names import FIELDS, LISTENER_FIELDS, find_field
+from tierd.config.urls import absolute
+from tierd.config.validation import apply_safety_rules, find_conflicts
+from tierd.config.warnings import find_unexpanded_references
 
 
 class SettingsError(UsageError):
@@ -180,3 +180,77 @@ def _validate(draft: SettingsDraft, as_of_ms: int | None, *, need_data: bool) ->
         warnings=tuple(printable(line, 1000) for line in draft.warnings),
         sources=draft.sources,
     )
+
+
+# --- Converts the raw values of a `SettingsDraft` to typed `Settings`.
+_MAX_ITEMS = 1000
+_BY_ATTRIBUTES = {field.attributes: path for path, field in FIELDS.items()}
+
+
+def check_counts(draft: SettingsDraft) -> None:
+    """Refuse more listeners or paths than can be compared pairwise, and mark *draft* as incomplete in that case."""
+    counts = {"listeners": len({path.split(".")[1] for path in draft.daemon if path.startswith("listeners.")})}
+    for path, field in FIELDS.items():
+        if isinstance(field.setting.kind, FilePaths) and isinstance(paths := draft.daemon.get(path), list):
+            counts[path] = len(paths)
+    for path, count in counts.items():
+        if count > _MAX_ITEMS:
+            draft.wrong(path, None, f"{count} entries are more than the limit of {_MAX_ITEMS}")
+            draft.is_incomplete = True
+
+
+def build_settings(draft: SettingsDraft) -> Settings | None:
+    """Return the settings, or None after recording each invalid value in *draft*."""
+    nested: dict[str, Any] = {}
+    for path, value in draft.daemon.items():
+        if not path.startswith("listeners."):
+            _set_nested(nested, FIELDS[path].attributes, value)
+    nested["listeners"] = _build_listeners(draft.daemon)
+    try:
+        return Settings(
+            **nested,
+            environment_defaults=draft.environment_defaults,
+            defaults=draft.defaults,
+            set_overrides=draft.set_overrides,
+            topics=draft.topics,
+        )
+    except ValidationError as error:
+        for detail in error.errors(include_url=False):
+            path = _path_of(tuple(map(str, detail["loc"])))
+            field = find_field(path)
+            assert field is not None
+            # skip values that a named listener only inherits; they are reported once, for `[listener]`
+            if path in draft.daemon:
+                given = None if isinstance(field.setting.kind, Secret | Properties) else detail["input"]
+                reason = detail["msg"].removeprefix("Value error, ")
+                draft.wrong(path, given, with_allowed(reason, field.setting.kind.allowed))
+        return None
+
+
+def _set_nested(nested: dict[str, Any], attributes: Sequence[str], value: object) -> None:
+    *parents, last = attributes
+    table = nested
+    for name in parents:
+        table = table.setdefault(name, {})
+    table[last] = value
+
+
+def _build_listeners(daemon: Mapping[str, object]) -> dict[str, dict[str, Any]]:
+    """Return the values of each named listener, which inherits TLS and SASL settings from `[listener]`."""
+    names = {path.split(".")[1] for path in daemon if path.startswith("listeners.")}
+    listeners: dict[str, dict[str, Any]] = {}
+    for name in sorted(names):
+        table = listeners[name] = {}
+        for path, field in LISTENER_FIELDS.items():
+            own = f"listeners.{name}.{path.removeprefix('listener.')}"
+            shared = path if len(field.attributes) > 2 else own
+            if own in daemon or shared in daemon:
+                _set_nested(table, field.attributes[1:], daemon[own if own in daemon else shared])
+    return listeners
+
+
+def _path_of(attributes: tuple[str, ...]) -> str:
+    if attributes[0] != "listeners":
+        return _BY_ATTRIBUTES[attributes]
+    _, name, *rest = attributes
+    return f"listeners.{name}." + _BY_ATTRIBUTES[("listener", *rest)].removeprefix("listener.")

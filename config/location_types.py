@@ -10,9 +10,15 @@ from typing import Self
 
 from pydantic import SecretStr
 
-from tierd.config.paths import absolute, parse_path, split_paths
-from tierd.config.spelling import normalize, parse_list, trim
-from tierd.config.urls import absolute_bucket, normalize_bucket_url, parse_endpoint_url
+from tierd.config.units import normalize, parse_list, trim
+from tierd.config.urls import (
+    absolute,
+    absolute_bucket,
+    normalize_bucket_url,
+    parse_endpoint_url,
+    parse_path,
+    split_paths,
+)
 from tierd.config.value_types import OFF_WORDS
 
 LOOPBACK = "127.0.0.1"

@@ -4,31 +4,237 @@ Each field is annotated with its path in tierd.toml, its value type and its desc
 `Settings`, and docs/reference/settings.md is generated from these annotations.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 from pydantic.fields import FieldInfo
 
-from tierd.config.authorization import AccessSettings
-from tierd.config.azure import Azure
-from tierd.config.coordinators import GroupSettings, TransactionSettings
-from tierd.config.encryption import Encryption
-from tierd.config.listeners import Endpoint, Listener
+from tierd.config.bucket import S3, Azure, Encryption, Prices
+from tierd.config.listeners import AccessSettings, Endpoint, Listener
 from tierd.config.location_types import Address, BucketUrl, FilePath, FilePaths, HostPort, Secret
-from tierd.config.mirror import Mirror
-from tierd.config.prices import Prices
-from tierd.config.problems import Refusal
-from tierd.config.s3 import S3
-from tierd.config.section import Section, Setting
+from tierd.config.problems import Refusal, Section, Setting
+from tierd.config.source_cluster import Mirror, Patterns, Watch
 from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, KIB, MAX_PARTITIONS, MIB
-from tierd.config.value_types import BYTES, BYTES_PER_SECOND, MILLIS, PER_SECOND, Boolean, Choice, Number
-from tierd.config.verify_schedule import VerifySchedule
-from tierd.config.watch import Patterns, Watch
+from tierd.config.units import normalize
+from tierd.config.value_types import (
+    BYTES,
+    BYTES_PER_SECOND,
+    MILLIS,
+    MINUTES,
+    OFF_WORDS,
+    PER_SECOND,
+    PERCENT,
+    Boolean,
+    Choice,
+    Number,
+)
 
+
+# --- Settings of the group coordinator and the transaction coordinator.
+class GroupSettings(Section):
+    initial_delay_ms: Annotated[
+        int,
+        Setting(
+            "group.initial.rebalance.delay.ms",
+            Number(0, HOUR_MS, MILLIS),
+            "How long an empty group waits for more members before its first rebalance. Use 3s if many consumers "
+            "start together.",
+        ),
+    ] = 0
+    max_size: Annotated[int, Setting("group.max.size", Number(1, 2**31 - 1), "Maximum members per group.")] = 2**31 - 1
+    offset_metadata: Annotated[
+        int, Setting("offset.metadata.max.bytes", Number(0, 32_767), "Maximum size of a committed offset's metadata.")
+    ] = 4096
+    consumer_session_ms: Annotated[
+        int,
+        Setting(
+            "group.consumer.session.timeout.ms",
+            Number(1_000, HOUR_MS, MILLIS),
+            "Consumer protocol (KIP-848): a member is removed after this long without a heartbeat.",
+        ),
+    ] = 45_000
+    consumer_heartbeat_ms: Annotated[
+        int,
+        Setting(
+            "group.consumer.heartbeat.interval.ms",
+            Number(100, HOUR_MS, MILLIS),
+            "Consumer protocol: heartbeat interval. Must be below the session timeout.",
+        ),
+    ] = 5_000
+    consumer_max_size: Annotated[
+        int, Setting("group.consumer.max.size", Number(1, 2**31 - 1), "Consumer protocol: maximum members per group.")
+    ] = 2**31 - 1
+    retention_minutes: Annotated[
+        int,
+        Setting(
+            "offsets.retention.minutes",
+            Number(1, 2**31 - 1, MINUTES),
+            "How long committed offsets are kept after their group becomes empty, or after the commit for topics "
+            "that it no longer reads.",
+        ),
+    ] = 7 * 24 * 60
+    expiry_check_ms: Annotated[
+        int,
+        Setting(
+            "offsets.retention.check.interval.ms",
+            Number(1, DAY_MS, MILLIS),
+            "Interval between checks for expired offsets.",
+        ),
+    ] = 600_000
+    memory_bytes: Annotated[
+        int,
+        Setting(
+            "tierd.groups.memory.bytes",
+            Number(MIB, unit=BYTES),
+            "Memory limit for all groups, members and offsets (about 2 KiB per small group). Beyond it, new ones "
+            "fail with POLICY_VIOLATION.",
+        ),
+    ] = 256 * MIB
+
+
+class TransactionSettings(Section):
+    topic_partitions: Annotated[
+        int,
+        Setting(
+            "transaction.state.log.num.partitions",
+            Number(1, MAX_PARTITIONS),
+            "Partitions of __transaction_state at creation.",
+        ),
+    ] = 50
+    max_timeout_ms: Annotated[
+        int,
+        Setting(
+            "transaction.max.timeout.ms",
+            Number(1, 2**31 - 1, MILLIS),
+            "Maximum transaction.timeout.ms that a producer may request.",
+        ),
+    ] = HOUR_MS // 4
+    unused_ms: Annotated[
+        int,
+        Setting(
+            "transactional.id.expiration.ms",
+            Number(1, 2**31 - 1, MILLIS),
+            "How long an unused transactional id is kept.",
+        ),
+    ] = 7 * DAY_MS
+    memory_bytes: Annotated[
+        int,
+        Setting(
+            "tierd.transactions.memory.bytes",
+            Number(MIB, unit=BYTES),
+            "Memory limit for all transactional ids (about 1 KiB each) and open transactions. Beyond it, new ones "
+            "fail with POLICY_VIOLATION.",
+        ),
+    ] = 128 * MIB
+    producer_expiry_ms: Annotated[
+        int,
+        Setting(
+            "producer.id.expiration.ms",
+            Number(1, 2**31 - 1, MILLIS),
+            "How long a partition keeps the state of an idle producer without an open transaction.",
+        ),
+    ] = DAY_MS
+
+
+# --- Settings for the daemon's scheduled bucket verification: its daily time window and its budget.
+_CLOCK_TIME: Final = r"(\d\d?)(?::([0-5]\d)(?::00)?)? ?(am|pm)? ?(?:utc|gmt|z)? ?"
+_WINDOW: Final = re.compile(f"{_CLOCK_TIME}(?:-|to) ?{_CLOCK_TIME}")
+_MINUTE_MS: Final = 60_000
+
+
+@dataclass(frozen=True, slots=True)
+class DayWindow:
+    """A daily window [begin, end) in minutes since midnight UTC. It may span midnight."""
+
+    begin: int
+    end: int
+
+    def left_ms(self, now_ms: int) -> int:
+        """Return how long the window stays open after the wall clock time *now_ms*, or 0 if it is closed."""
+        since_ms = (now_ms - self.begin * _MINUTE_MS) % DAY_MS
+        return max((self.end - self.begin) * _MINUTE_MS % DAY_MS - since_ms, 0)
+
+
+def parse_window(text: str) -> DayWindow:
+    """Parse a window in UTC, such as `02:00-05:00`, `22:00-24:00` or `2am-5am`. Raise ValueError."""
+    match = _WINDOW.fullmatch(normalize(text).lower())
+    if match is None:
+        raise ValueError("expected HH:MM-HH:MM in UTC")
+    if bool(match[3]) != bool(match[6]):
+        raise ValueError("ambiguous: give am or pm for both times, or write HH:MM-HH:MM")
+    begin, end = _minute_of_day(*match.group(1, 2, 3)), _minute_of_day(*match.group(4, 5, 6))
+    if begin == end:
+        raise ValueError("the start and end times must differ; for the whole day, write 00:00-23:59")
+    return DayWindow(begin, end)
+
+
+def _minute_of_day(hours: str, minutes: str | None, half: str | None) -> int:
+    hour, minute = int(hours), int(minutes or 0)
+    if (hour, minute) > (24, 0) or (half and not 1 <= hour <= 12):
+        raise ValueError("expected HH:MM-HH:MM with hours from 0 to 24")
+    return (hour % 12 + 12 * (half == "pm") if half else hour % 24) * 60 + minute
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """The type of a daily window. The value is its text as `HH:MM-HH:MM`; `none` means never."""
+
+    @property
+    def allowed(self) -> str:
+        return "HH:MM-HH:MM in UTC, or none"
+
+    def read(self, raw: object) -> str | None:
+        if raw is not None and normalize(str(raw)).lower() in OFF_WORDS:
+            return None
+        window = parse_window(str(raw))
+        return "-".join(f"{minutes // 60:02}:{minutes % 60:02}" for minutes in (window.begin, window.end))
+
+    def show(self, value: str | None) -> str:
+        return "none" if value is None else value
+
+
+class VerifySchedule(Section):
+    """Settings for running the checks of `tierd verify` on a schedule."""
+
+    window: Annotated[
+        str | None,
+        Setting(
+            "remote.verify.window",
+            Window(),
+            "Daily window in which the daemon verifies the bucket. An unfinished run resumes the next day. Not set: "
+            "never.",
+        ),
+    ] = None
+    every_ms: Annotated[
+        int,
+        Setting("remote.verify.interval.ms", Number(0, unit=MILLIS), "Time from a completed verification to the next."),
+    ] = 7 * DAY_MS
+    deep: Annotated[
+        bool, Setting("remote.verify.deep", Boolean(), "Download and check every byte, like `tierd verify --deep`.")
+    ] = False
+    sample_percent: Annotated[
+        int,
+        Setting(
+            "remote.verify.sample.percent",
+            Number(1, 100, PERCENT),
+            "Percentage of segments to verify. Each run picks a new sample.",
+        ),
+    ] = 100
+    requests: Annotated[
+        int | None, Setting("remote.verify.budget.requests", Number(1, none=-1), "Maximum requests per window.")
+    ] = None
+    bytes: Annotated[
+        int | None,
+        Setting("remote.verify.budget.bytes", Number(1, unit=BYTES, none=-1), "Maximum bytes downloaded per window."),
+    ] = None
+
+
+# --- model
 OWN, ARCHIVE, WATCH, MIRROR = "own", "archive", "watch", "mirror"
 MODE_NAMES = (OWN, ARCHIVE, WATCH, MIRROR)
 

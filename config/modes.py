@@ -5,10 +5,9 @@ from pathlib import Path
 from typing import Final
 
 from tierd.base.files import is_directory, path_exists
-from tierd.config.mirror import Mirror
 from tierd.config.model import ARCHIVE, MIRROR, OWN, WATCH, Settings
+from tierd.config.source_cluster import Mirror, Watch
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, MIRROR_MARKER
-from tierd.config.watch import Watch
 
 KafkaSource = Watch | Mirror
 """The settings that name a Kafka cluster and select its topics."""

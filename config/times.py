@@ -9,8 +9,7 @@ from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from tierd.base.clock import format_iso
-from tierd.config.spelling import normalize
-from tierd.config.units import parse_ms, parse_number
+from tierd.config.units import normalize, parse_ms, parse_number
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"

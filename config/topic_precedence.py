@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 from functools import cached_property
 from typing import Any
 
-from tierd.config.source_policy import SourcePolicy
+from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.topic_definitions import (
     BY_NAME,
     RULES,
@@ -23,8 +23,7 @@ from tierd.config.topic_definitions import (
     to_fields,
     to_texts,
 )
-from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC, TRANSACTIONS_TOPIC
-from tierd.config.topic_patterns import sort_patterns
+from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, sort_patterns
 from tierd.config.topic_settings import HOUR_MS, MIB, TopicSettings
 from tierd.config.value_types import LONG_MAX
 

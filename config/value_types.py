@@ -12,12 +12,16 @@ from fractions import Fraction
 from functools import partial
 from typing import Protocol
 
-from tierd.config.spelling import is_array, normalize, parse_bool, parse_choice, parse_list
 from tierd.config.units import (
     MS_UNITS,
+    is_array,
+    normalize,
+    parse_bool,
     parse_byte_rate,
     parse_bytes,
+    parse_choice,
     parse_integer,
+    parse_list,
     parse_ms,
     parse_number,
     parse_percent,

@@ -1,16 +1,20 @@
-"""Builds and parses the keys of all objects in the bucket (see LAYOUT.md).
-
-Topic ids and segment ids always have 22 characters and may start with "-", so keys are parsed by length. The prefix is
-prepended unchanged, and should therefore end in "/".
-"""
+"""The keys of all objects in the bucket (LAYOUT.md), and the limits of their names and sizes."""
 
 import re
+import secrets
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 
+from tierd.base.bounded_input import LimitExceeded, describe_excess
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import RequestRefused
+from tierd.remote.store import ObjectStore
 
+# --- Builds and parses the keys of all objects in the bucket (see LAYOUT.md).
+# Topic ids and segment ids always have 22 characters and may start with "-", so keys are parsed by length. The prefix
+# is prepended unchanged, and should therefore end in "/".
 OFFSET_DIGITS = 20
 EPOCH_DIGITS = 10
 SEQUENCE_DIGITS = 10
@@ -562,3 +566,77 @@ def _parse_page(folder: str, raw_partition: str, name: str) -> PageKey | None:
         return None
     first, last = (_parse_digits(raw, OFFSET_DIGITS) for raw in named[0].partition("-")[::2])
     return None if first is None or last is None else PageKey(*topic, partition, first, last, named[1])
+
+
+# --- The limit that MinIO and SeaweedFS put on one component of a key, and what it means for topic names.
+# The key layout is shared with Aiven's plugin, so long names are not shortened. AWS S3 and `file:` have no such limit.
+MAX_COMPONENT_BYTES = 255
+_ADDED_BYTES = len("-") + ID_CHARS + len(".json")
+"""The longest component that contains a topic name is the name of the topic file, `<topic>-<id>.json`."""
+MAX_PORTABLE_TOPIC_CHARS = MAX_COMPONENT_BYTES - _ADDED_BYTES
+"""Topic names up to this length can be archived on every supported server."""
+LIMIT_EXPLANATION = (
+    f"the object store limits each component of a key to {MAX_COMPONENT_BYTES} bytes, so it can archive only topics"
+    f" whose name has at most {MAX_PORTABLE_TOPIC_CHARS} characters"
+)
+_LIMIT_CODES = frozenset({"XMinioInvalidObjectName", "KeyTooLongError", "KeyTooLong", "InvalidObjectName"})
+
+
+def is_limit_error(key: str, code: str) -> bool:
+    """Whether the S3 error *code* for a request on *key* means that a component of the key is too long."""
+    return code in _LIMIT_CODES and any(len(part.encode()) > MAX_COMPONENT_BYTES for part in key.split("/"))
+
+
+def check_topic_name(store: ObjectStore, keys: Keys, topic: str) -> str | None:
+    """Explain why the server cannot store the objects of *topic*, or return None if it can.
+
+    For a long name this writes and deletes a probe object. Blocking. Raises RemoteUnavailable, RequestRefused.
+    """
+    if len(topic) <= MAX_PORTABLE_TOPIC_CHARS:
+        return None
+    key = keys.own_folder + f"{PROBE_PREFIX}{secrets.token_hex(8)}".ljust(len(topic) + _ADDED_BYTES, "x")
+    try:
+        store.put(key, b"", crc32c=crc32c(b""))
+    except RequestRefused as error:
+        if is_limit_error(key, error.code):
+            return LIMIT_EXPLANATION
+        raise
+    store.delete([key])  # the sweep removes a probe object that remains
+    return None
+
+
+# --- The size limits of metadata objects (docs/reference/limits.md).
+# Every store checks the size of a response before it reads the body, and every writer checks what it is about to store.
+# A limit may be raised but never lowered, because stored objects must stay readable.
+_MIB = 1024 * 1024
+
+MAX_MANIFEST_BYTES = 16 * _MIB
+"""The chunk index takes at most 5.4 MiB (`chunk_index.MAX_CHUNKS`), and a leader epoch about 25 bytes."""
+MAX_INDEXES_BYTES = 1024 * _MIB
+"""A 2 GiB segment with index entries for each of the smallest possible batches has about 620 MiB."""
+MAX_DOCUMENT_BYTES = 64 * _MIB
+"""Also applies to a head page after decompression. The largest real document is a claim, at up to 350 bytes a topic."""
+MAX_COMPRESSED_BYTES = 256 * _MIB
+MAX_DECOMPRESSED_BYTES = 512 * _MIB
+"""For files of JSON lines. A committed offset takes about 80 bytes."""
+MAX_PROGRESS_BYTES = 256 * _MIB
+"""For the local files from which commands resume. They take up to about 500 bytes a partition."""
+
+
+def size_limit_bytes(key: str) -> int | None:
+    """Return the limit for the object *key* under any prefix, or None if it is not a metadata object."""
+    if key.endswith(ObjectKind.MANIFEST):
+        return MAX_MANIFEST_BYTES
+    if key.endswith(ObjectKind.INDEXES):
+        return MAX_INDEXES_BYTES
+    if key.endswith(".json") and OWN_FOLDER in key:
+        return MAX_DOCUMENT_BYTES
+    if key.endswith(".zst") and OWN_FOLDER in key:
+        return MAX_COMPRESSED_BYTES
+    return None
+
+
+def check_object_size(key: str, size_bytes: int) -> None:
+    """Raise LimitExceeded if *size_bytes* of the object *key* are too many to read or write."""
+    if (max_bytes := size_limit_bytes(key)) is not None and size_bytes > max_bytes:
+        raise LimitExceeded(key, describe_excess(max_bytes, size_bytes))

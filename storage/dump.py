@@ -14,15 +14,18 @@ from tierd.base.files import is_directory
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import ControlType, parse_control
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
 from tierd.storage.format.compression import Codec
-from tierd.storage.format.metadata_files import parse_clean_shutdown, parse_meta_properties, parse_partition_metadata
-from tierd.storage.format.offset_index import OffsetIndex, parse_index
+from tierd.storage.format.indexes import OffsetIndex, TimeIndex, parse_index, parse_time_index, parse_txn_index
+from tierd.storage.format.metadata_files import (
+    parse_checkpoint,
+    parse_clean_shutdown,
+    parse_epochs,
+    parse_meta_properties,
+    parse_partition_metadata,
+)
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import read_header, scan_segment
 from tierd.storage.format.snapshot_file import parse_snapshot
-from tierd.storage.format.time_index import TimeIndex, parse_time_index
-from tierd.storage.format.txn_index import parse_txn_index
 
 DumpValue = str | int | bool | None | dict[str, str] | list[list["DumpValue"]]
 

@@ -24,7 +24,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
-from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
+from tierd.base.clock_guard import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.offset_ranges import intersect, merge_spans
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.view import PartitionView, SegmentView

@@ -4,7 +4,7 @@ import gc
 import os
 import sys
 
-from tierd.base.loading import allow_freezing, loading_modules
+from tierd.base.garbage_collection import allow_freezing, loading_modules
 
 
 def main() -> None:

@@ -15,26 +15,24 @@ from pathlib import Path
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
-from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
-from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.events import MissingCause, MissingRecords, MissingRecordsError
-from tierd.archive.records.listing import OffsetGap, PartitionInfo, TopicInfo
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
-from tierd.archive.records.selection import Selection
-from tierd.archive.records.unverified import summarize_unverified
-from tierd.archive.records.wal_source import WalSource
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load_for_reading
 from tierd.config.model import Settings
 from tierd.config.times import parse_time_ms
-from tierd.remote.status.unverified import UnverifiedRange
+from tierd.query.archive_reader import ArchiveReader
+from tierd.query.listing import OffsetGap, PartitionInfo, TopicInfo, WalSource
+from tierd.query.records.events import MissingCause, MissingRecords, MissingRecordsError
+from tierd.query.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered, summarize_unverified
+from tierd.query.records.selection import Selection
+from tierd.reader.inventory.bucket_inventory import open_inventory
+from tierd.reader.inventory.deleted_records import Deadline, DeletedRange
+from tierd.remote.format.notices import UnverifiedRange
 from tierd.storage.format.record_columns import Headers
 
 if TYPE_CHECKING:
-    from tierd.archive.records.reader import RecordReader
+    from tierd.query.records.reader import RecordReader
 
 __all__ = [
     "Archive",

@@ -9,8 +9,8 @@ from functools import cached_property
 from bench.archive.workload import Shape
 from bench.reading.topic import HOUR_MS, Topic
 from tierd.base.ids import Uuid
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.epoch_start import EpochStart
 
 WRITERS = ("own", "mirror", "watch")
 """The modes that write an archive."""

@@ -10,12 +10,11 @@ from bench.reading.generate import TOPIC_ID, to_incarnation
 from kit.servers.kafka import NODE_ID
 from tierd import __version__
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
-from tierd.remote.metadata.commit_coverage import CommitCoverage
-from tierd.remote.metadata.commit_files import (
+from tierd.remote.format.claims import Archive, ClaimHolder, OwnerClaim, TopicStart, create_archive, put_claim
+from tierd.remote.format.commit_history import (
     LOG_START,
     CommitBatch,
+    CommitCoverage,
     CommitFile,
     CommitPoint,
     CommitRange,
@@ -23,14 +22,18 @@ from tierd.remote.metadata.commit_files import (
     Position,
     encode_commit_file,
 )
-from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
-from tierd.remote.metadata.node_reports import ArchivedEnds, NodeReport, RecoveryPoint, put_node
-from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
-from tierd.remote.metadata.topic_files import TopicFile
-from tierd.remote.metadata.watch_scope import WATCH_SCOPE, NodeScope, WatchScope
+from tierd.remote.format.group_offsets import (
+    GroupFile,
+    GroupOffset,
+    GroupOffsets,
+    KafkaGroupFile,
+    encode_groups,
+    encode_kafka_groups,
+)
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.format.node_reports import COVERAGE, ArchivedEnds, CoverageReport, NodeReport, RecoveryPoint, put_node
+from tierd.remote.format.topic_files import TOPIC as TOPIC_FILE
+from tierd.remote.format.topic_files import WATCH_SCOPE, NodeScope, TopicFile, WatchScope
 from tierd.remote.object_keys import WAL_START, CommitFileKey, KafkaSeries, Series
 
 _OFFSETS_PARTITIONS = 50

@@ -27,12 +27,12 @@ from bench.reading.generate import TOPIC_ID, open_pack, to_incarnation, write_se
 from bench.reading.topic import HOUR_MS
 from kit.servers.kafka import NODE_ID
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.head_pages import MAX_HEAD_ENTRIES, HeadEntry, paginate
-from tierd.remote.metadata.heads import HEAD, Head, page_key
-from tierd.remote.metadata.version_links import start_chain
+from tierd.remote.format.head_pages import MAX_HEAD_ENTRIES, HeadEntry, paginate
+from tierd.remote.format.heads import HEAD, Head, page_key
+from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing, load_key_ring
+from tierd.remote.format.version_links import start_chain
 from tierd.remote.object_keys import SegmentName
-from tierd.remote.segment.keyring import NO_KEYS, KeyRing, load_key_ring
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
 
 DEFAULT_CACHE = Path.home() / ".cache" / "tierd-tests" / "aged-archives"
 KEY_FILE = "old.pem"

@@ -11,7 +11,7 @@ from bench.archive.results import Measurement
 from bench.archive.stores import BUCKET
 from bench.archive.workload import TOPIC
 from bench.reading.generate import TOPIC_ID
-from tierd.remote.metadata.notices import NOTICE, Notice, Unverified
+from tierd.remote.format.notices import NOTICE, Notice, Unverified
 from tierd.remote.object_keys import OFFSET_DIGITS, ObjectKind
 from tierd.storage.format.file_names import log_file
 

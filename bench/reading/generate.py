@@ -21,25 +21,28 @@ from crc32c import crc32c
 from bench.archive.workload import TOPIC, Shape
 from bench.reading.topic import END_MS, RARE_KEY, RECORDS_PER_MS, Topic
 from tierd.base.ids import Uuid
-from tierd.remote.file.key_paths import META_FOLDER
-from tierd.remote.file.object_metadata import ObjectMeta, encode_meta
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, update_head
-from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
-from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.format.claims import Archive, ClaimHolder, OwnerClaim, TopicStart, create_archive, put_claim
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.segment.chunk_index import DEFAULT_CHUNK_BYTES, encrypted_chunks
+from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.format.segment.manifest import (
+    IndexFiles,
+    Manifest,
+    SegmentExtras,
+    encode_manifest,
+    join_indexes,
+    to_metadata,
+)
+from tierd.remote.format.segment.transform import Transform
+from tierd.remote.format.topic_files import TOPIC as TOPIC_FILE
+from tierd.remote.format.topic_files import TopicFile
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
-from tierd.remote.segment.chunk_index import DEFAULT_CHUNK_BYTES, encrypted_chunks
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
-from tierd.remote.segment.keyring import NO_KEYS, KeyRing
-from tierd.remote.segment.manifest import Manifest, encode_manifest
-from tierd.remote.segment.transform import Transform
-from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.remote.store import ObjectInfo
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.remote.stores.file.bucket_directory import META_FOLDER, ObjectMeta, encode_meta
 from tierd.storage.format.compression import Codec
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.segment.sparse_index import IndexBuilder
 

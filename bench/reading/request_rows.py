@@ -10,7 +10,7 @@ from bench.archive.topics import check_equal
 from bench.archive.workload import TOPIC
 from bench.reading.served_archive import KEYS, ServedArchive
 from bench.reading.topic import HOUR_MS, RARE_KEY
-from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES
+from tierd.remote.format.head_pages import MAX_PAGE_ENTRIES
 
 _SELECT_REQUESTS, _SELECT_MB = 40, 1.5
 _KEY_REQUESTS, _KEY_PERCENT = 100, 2

@@ -17,7 +17,7 @@ from bench.reading import generate
 from bench.reading import topic as topic_module
 from bench.reading.bucket_server import BucketServer
 from bench.reading.topic import Topic
-from tierd.remote.metadata import head_pages, heads
+from tierd.remote.format import head_pages, heads
 from tierd.remote.object_keys import Keys, ObjectKind
 from tierd.storage.format.batch import batch_size_at
 

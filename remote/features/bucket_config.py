@@ -12,8 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from tierd.config.s3 import FROZEN
-from tierd.remote.backends import backend_of
+from tierd.config.bucket import FROZEN
 from tierd.remote.features.not_checked import (
     UNREADABLE_VERSIONS,
     UNREPORTED_RULES,
@@ -23,11 +22,8 @@ from tierd.remote.features.not_checked import (
     unknown_in_rules,
     unversioned_pattern,
 )
-from tierd.remote.features.segment_tag import ENCODED_TAG, SEGMENT_TAG, TAG_SETTING
-from tierd.remote.features.server import ServerKind
-from tierd.remote.features.storage_classes import find_unknown_classes
-from tierd.remote.object_keys import Keys, ObjectKind
-from tierd.remote.object_limits import MAX_INDEXES_BYTES
+from tierd.remote.features.server import ServerKind, backend_of, find_unknown_classes
+from tierd.remote.object_keys import MAX_INDEXES_BYTES, Keys, ObjectKind
 from tierd.remote.store import ObjectStore
 
 READ_RULES = "s3:GetLifecycleConfiguration"
@@ -310,3 +306,23 @@ def versioning_warnings(facts: BucketConfig, prefix: str) -> Iterator[str]:
         yield f"versioning is {facts.versioning.lower()}: deleted and replaced objects remain as old versions {removal}"
     if facts.lock:
         yield f"Object Lock: {facts.lock}; old versions cannot be deleted before that"
+
+
+# --- The tag by which a lifecycle rule selects segment data. Neither S3 nor Azure can select keys by their suffix.
+TAG_SETTING = "remote.segment.tag.enable"
+SEGMENT_TAG = ("tierd", "segment-data")
+"""The key and the value. Users' rules name them, so they must never change."""
+ENCODED_TAG = "=".join(SEGMENT_TAG)
+"""The value of the headers `x-amz-tagging` and `x-ms-tags`."""
+
+S3_TAG_PERMISSION = "s3:PutObjectTagging"
+AZURE_TAG_PERMISSION = "the role Storage Blob Data Owner, or a SAS token with the permission t"
+
+
+def is_segment_data(key: str) -> bool:
+    return key.endswith(ObjectKind.LOG)
+
+
+def advise_on_denied_tag(permission: str) -> str:
+    """Return the advice for a denied upload with the tag. Servers need not say which permission is missing."""
+    return f"{TAG_SETTING} also needs {permission}: grant that, or turn the setting off"

@@ -17,8 +17,16 @@ from tierd.remote.errors import (
     SourceChanged,
     Throttled,
 )
-from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
-from tierd.remote.upload_data import size_of
+from tierd.remote.store import (
+    PART_BYTES,
+    DeleteOutcome,
+    ObjectInfo,
+    ObjectStore,
+    Upload,
+    UploadData,
+    UploadInfo,
+    size_of,
+)
 
 _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
 

@@ -1,1 +1,1 @@
-"""Log compaction: `planner` selects segments, `cleaner` rewrites them, and `segment_swap` installs the result."""
+"""Log compaction: `job` selects the segments, and `cleaner` rewrites them. `log/log_compaction.py` installs them."""

@@ -1,19 +1,20 @@
 """Compacts one batch: it is kept unchanged, rewritten with fewer records, kept empty, or removed."""
 
-from collections.abc import Mapping
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from heapq import heapify, heappop
+from itertools import compress as select_items
+from itertools import repeat
+from typing import Final
 
-from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw_records import (
-    RawRecord,
-    decompress_payload,
-    extract_keys,
-    parse_raw_records,
-    records_at,
-)
-from tierd.storage.compaction.retained_records import RetainedRecords, locate_retained_records
-from tierd.storage.compaction.transaction_tracker import TransactionTracker
-from tierd.storage.format import int64
+from tierd.base.errors import CorruptFile, UsageError
+from tierd.base.text import counted
+from tierd.storage.format import records as int64
+from tierd.storage.format import records as varint
+from tierd.storage.format.batch import ControlType, parse_control
 from tierd.storage.format.batch_header import (
     CODEC_MASK,
     CRC_AT,
@@ -23,8 +24,11 @@ from tierd.storage.format.batch_header import (
     actual_crc,
     encode_header,
 )
-from tierd.storage.format.compression import compress
-from tierd.storage.format.txn_index import AbortedEntry
+from tierd.storage.format.compression import compress, decompress
+from tierd.storage.format.indexes import AbortedEntry
+from tierd.storage.format.record_walk import BatchKeys, RecordCursor, explain
+from tierd.storage.format.record_walk import RawRecord as RawRecord
+from tierd.storage.format.records import iter_records
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,3 +193,281 @@ def _encode(header: BatchHeader, payload: bytes) -> bytes:
     batch = bytearray(encode_header(header) + payload)
     batch[CRC_AT : CRC_AT + 4] = actual_crc(batch, 0, len(batch)).to_bytes(4, "big")
     return bytes(batch)
+
+
+# --- Locates and copies the records that compaction keeps from a batch.
+_MAX_CACHED: Final = 10_000
+
+
+@dataclass(slots=True)
+class RetainedRecords:
+    """The positions and timestamp deltas of the records that compaction keeps from a batch, as parallel lists."""
+
+    times: list[int] = field(default_factory=list)
+    """Timestamp deltas."""
+    begins: list[int] = field(default_factory=list)
+    """The position of the record in the payload."""
+    deltas: list[int] = field(default_factory=list)
+    """The position of its offset delta, which follows the timestamp delta."""
+    ends: list[int] = field(default_factory=list)
+    """The position after the record."""
+
+    @classmethod
+    def of(cls, records: Sequence[RawRecord]) -> RetainedRecords:
+        """Build the columns from parsed records."""
+        return cls(
+            [record[1] for record in records],
+            [record[4] for record in records],
+            [record[5] for record in records],
+            [record[6] for record in records],
+        )
+
+    def copy(self, payload: bytes, *, shift_ms: int = 0, delta_ms: int | None = None) -> bytes:
+        """Encode the records, adding *shift_ms* to each timestamp delta or replacing it with *delta_ms*. Offset deltas
+        are unchanged, because the batch keeps its base offset."""
+        if shift_ms == 0 and delta_ms is None:
+            return b"".join([payload[begin:end] for begin, end in zip(self.begins, self.ends, strict=True)])
+        out: list[bytes] = []
+        for time, at, end in zip(self.times, self.deltas, self.ends, strict=True):
+            head = _HEADS[time + shift_ms if delta_ms is None else delta_ms]
+            out += (_LENGTHS[len(head) + end - at], head, payload[at:end])
+        return b"".join(out)
+
+
+class _VarintCache(dict[int, bytes]):
+    """A bounded cache of encoded varints, each with a fixed prefix."""
+
+    def __init__(self, before: bytes) -> None:
+        super().__init__()
+        self._prefix = before
+
+    def __missing__(self, number: int) -> bytes:
+        out = bytearray(self._prefix)
+        varint.encode(int64.wrap(number), out)
+        encoded = bytes(out)
+        if len(self) < _MAX_CACHED:
+            self[number] = encoded
+        return encoded
+
+
+_LENGTHS: Final = _VarintCache(b"")
+_HEADS: Final = _VarintCache(b"\0")
+"""The unused attributes byte followed by a timestamp delta."""
+
+
+def locate_retained_records(payload: bytes, count: int, numbers: Sequence[int], where: str) -> RetainedRecords:
+    """Locate the records with the ascending indexes *numbers* among *count* records. Raises CorruptFile."""
+    return RetainedRecords.of(records_at(payload, numbers, where))
+
+
+# --- The offset map of compaction: the latest offset of each key in the dirty range, in bounded memory.
+ENTRY_BYTES = 196
+"""The estimated peak size of an entry: a 32-byte key, an offset, and its share of the dict and the sorted offsets."""
+_SHORT_BYTES = 32
+_HASH_BYTES = 16
+_MAX_EDGES = 100_000
+_MARKS_PER_KEY = 8
+"""Up to this many offsets per key, one flag byte per offset is no larger than a sorted array of 8-byte offsets."""
+
+
+def map_key(key: bytes) -> bytes | int:
+    """Return *key* itself if it is short, or else its hash as an int, which cannot collide with a short key."""
+    return key if len(key) <= _SHORT_BYTES else int.from_bytes(blake2b(key, digest_size=_HASH_BYTES).digest(), "big")
+
+
+class OffsetRanges:
+    """Offset ranges, added in ascending order. Adjacent ones are merged, and those beyond a size limit are dropped."""
+
+    def __init__(self) -> None:
+        self._edges = array("q")
+        """Alternating start and stop offsets."""
+
+    def add(self, start: int, stop: int) -> None:
+        edges = self._edges
+        if edges and edges[-1] == start:
+            edges[-1] = stop
+        elif len(edges) < _MAX_EDGES:
+            edges.extend((start, stop))
+
+    def __contains__(self, offset: int) -> bool:
+        return bisect_right(self._edges, offset) % 2 == 1
+
+
+class OffsetMap:
+    """Maps each record key to its latest offset, for compaction.
+
+    Fill it in offset order, call `close`, then query it. It works on whole batches so that the loops run in C.
+    """
+
+    def __init__(self, memory_bytes: int, start: int = 0) -> None:
+        """The map covers the offsets from *start* on; lower ones were compacted before."""
+        self._max_entries = memory_bytes // ENTRY_BYTES
+        if self._max_entries < 1:
+            raise UsageError(f"{memory_bytes} bytes are too few for a compaction offset map")
+        self._offsets: dict[bytes | int, int] = {}
+        self._ordered = array("q")
+        self._marks = bytearray()
+        self.start = self.stop = start
+        """The map covers [start, stop). Records from `stop` on are retained regardless of their key."""
+        self.dense = OffsetRanges()
+        """The batches that are fully mapped and have consecutive offsets, so that `latest_within` applies."""
+        self.valued = OffsetRanges()
+        """The `dense` batches that have no tombstones."""
+
+    def __len__(self) -> int:
+        return len(self._offsets)
+
+    def put(self, key: bytes, offset: int) -> bool:
+        """Record *offset* as the latest of *key*, or return False if the map is full."""
+        offsets = self._offsets
+        if len(offsets) >= self._max_entries:
+            return False
+        offsets[key if len(key) <= _SHORT_BYTES else map_key(key)] = offset
+        self.stop = offset + 1
+        return True
+
+    def put_all(self, keys: Sequence[bytes], offsets: Sequence[int], longest: int | None = None) -> bool:
+        """Like `put` for several keys of at most *longest* bytes, if known. Return False unless all of them fit."""
+        if len(self._offsets) + len(keys) > self._max_entries:
+            return all(map(self.put, keys, offsets))
+        if keys:
+            short = longest is not None and longest <= _SHORT_BYTES
+            self._offsets.update(zip(keys if short else _map_keys(keys), offsets, strict=True))
+            self.stop = offsets[-1] + 1
+        return True
+
+    def close(self) -> None:
+        """Build the lookup structure for `latest_within`. No key may be added afterwards."""
+        span, latest = self.stop - self.start, self._offsets.values()
+        # A record that was not validated when it was produced can claim an offset after its batch.
+        if span > _MARKS_PER_KEY * len(latest) or max(latest, default=-1) >= self.stop:
+            self._ordered = array("q", sorted(latest))
+            return
+        marks, start = bytearray(span), self.start
+        for offset in latest:
+            marks[offset - start] = 1
+        self._marks = marks
+
+    def latest(self, keys: Sequence[bytes]) -> Iterator[int]:
+        """Yield the latest offset of each key, or -1 if it is not in the map."""
+        return map(self._offsets.get, _map_keys(keys), repeat(-1))
+
+    def latest_within(self, start: int, stop: int) -> list[int]:
+        """Return the offsets in [start, stop) that are the latest of their key, relative to *start*. The map must be
+        closed and cover the range."""
+        if self._marks:
+            return list(select_items(range(stop - start), self._marks[start - self.start : stop - self.start]))
+        ordered = self._ordered
+        return [offset - start for offset in ordered[bisect_left(ordered, start) : bisect_left(ordered, stop)]]
+
+
+def _map_keys(keys: Sequence[bytes]) -> Iterable[bytes | int]:
+    return keys if max(map(len, keys), default=0) <= _SHORT_BYTES else map(map_key, keys)
+
+
+# --- Tracks which batches of a compaction pass are aborted, and which transaction markers can be removed.
+# A marker can be removed once a full pass finds no batch of its transaction. Its `.txnindex` entry is removed with the
+# last data batch, before the marker, so an index never lists a transaction without a marker.
+UNINDEXED_ABORT = "an abort marker has no entry in the .txnindex"
+"""The reason of a CorruptFile whose position is the marker's offset."""
+
+
+class _AbortedTransaction:
+    """An aborted transaction whose first offset the compaction pass has reached."""
+
+    __slots__ = ("has_data", "marker_offset")
+
+    def __init__(self, marker_offset: int) -> None:
+        self.marker_offset = marker_offset
+        self.has_data = False
+
+
+class TransactionTracker:
+    """Tracks transactions during a compaction pass, to find aborted batches and removable markers.
+
+    Must be given every batch in offset order. *aborted* lists all aborted transactions that overlap the pass.
+    """
+
+    def __init__(self, aborted: Iterable[AbortedEntry]) -> None:
+        entries = list(aborted)
+        self._by_marker = {entry.marker_offset: entry for entry in entries}
+        self._upcoming = [(entry.first_offset, entry.producer_id, entry.marker_offset) for entry in entries]
+        heapify(self._upcoming)
+        self._aborted: dict[int, _AbortedTransaction] = {}
+        """Keyed by producer id."""
+        self._committed: set[int] = set()
+        """The producers with data batches in a transaction that is not aborted."""
+
+    def on_data(self, header: BatchHeader) -> bool:
+        """Return whether the data batch belongs to an aborted transaction."""
+        if not header.transactional:
+            return False
+        self._advance(header.last_offset)
+        aborted = self._aborted.get(header.producer_id)
+        if aborted is not None and header.base_offset < aborted.marker_offset:
+            aborted.has_data = True
+            return True
+        self._committed.add(header.producer_id)
+        return False
+
+    def on_control(self, header: BatchHeader, batch: memoryview, where: str) -> bool:
+        """Return whether the marker's transaction has no batches left. Raise CorruptFile if it aborts records that were
+        treated as committed, because they would supersede committed ones."""
+        self._advance(header.last_offset)
+        if not header.count:
+            return True  # an earlier run emptied it because its transaction had no batches
+        kind, _ = parse_control(next(iter_records(batch, header, where)))
+        if kind == ControlType.ABORT:
+            aborted = self._aborted.pop(header.producer_id, None)
+            if aborted is None and header.producer_id in self._committed:
+                raise CorruptFile(where, header.base_offset, UNINDEXED_ABORT)
+            return aborted is None or not aborted.has_data
+        if kind == ControlType.COMMIT:
+            if header.producer_id not in self._committed:
+                return True
+            self._committed.discard(header.producer_id)
+        return False
+
+    def entry_of(self, marker_offset: int) -> AbortedEntry | None:
+        """Return the `.txnindex` entry of the abort marker at this offset."""
+        return self._by_marker.get(marker_offset)
+
+    def _advance(self, offset: int) -> None:
+        """Activate the transactions that start by *offset*. A producer's later one replaces its earlier one."""
+        while self._upcoming and self._upcoming[0][0] <= offset:
+            _, producer_id, marker_offset = heappop(self._upcoming)
+            self._aborted[producer_id] = _AbortedTransaction(marker_offset)
+
+
+# --- Parses just enough of each record to compact and copy it. Tuples are used because there are millions of them.
+def decompress_payload(batch: memoryview, header: BatchHeader, where: str) -> bytes:
+    """Return the decompressed records of a batch. Raises CorruptFile."""
+    return decompress(header.codec, batch[HEADER_BYTES : header.size_bytes], where=where)
+
+
+def extract_keys(payload: bytes, count: int) -> BatchKeys | None:
+    """Return the keys of the *count* records that make up *payload*, or None if a key is null or a record corrupt."""
+    return RecordCursor(payload).extract_keys(count)
+
+
+def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:
+    """Parse the *count* records that make up *payload*. Raises CorruptFile."""
+    records, end = _parse_checked(payload, range(count), where)
+    if end != len(payload):
+        raise CorruptFile(where, 0, f"{counted(len(payload) - end, 'extra byte')} after {counted(count, 'record')}")
+    return records
+
+
+def records_at(payload: bytes, numbers: Iterable[int], where: str) -> list[RawRecord]:
+    """Parse the records with the ascending indexes *numbers*, and skip the others. Raises CorruptFile."""
+    return _parse_checked(payload, numbers, where)[0]
+
+
+def _parse_checked(payload: bytes, numbers: Iterable[int], where: str) -> tuple[list[RawRecord], int]:
+    """Return the selected records, and the position after the last one."""
+    found: list[RawRecord] = []
+    try:
+        return found, RecordCursor(payload).read_raw_records(numbers, found)
+    except (IndexError, ValueError) as error:
+        reason = f"invalid record after {counted(len(found), 'valid one')}: {explain(error)}"
+        raise CorruptFile(where, 0, reason) from error

@@ -5,23 +5,30 @@ the superseded records. The original segments are only read.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Buffer, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
 
-from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
-from tierd.storage.compaction.batch_cleaner import BatchCleaner, CleaningRules
+from tierd.base.files import Disk
+from tierd.storage.compaction.batch_cleaner import (
+    BatchCleaner,
+    CleaningRules,
+    OffsetMap,
+    TransactionTracker,
+    decompress_payload,
+    extract_keys,
+    parse_raw_records,
+)
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
-from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw_records import decompress_payload, extract_keys, parse_raw_records
-from tierd.storage.compaction.segment_grouping import SizedSegment, group_segments
-from tierd.storage.compaction.segment_writer import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
-from tierd.storage.compaction.transaction_tracker import TransactionTracker
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import BatchHeader, parse_header
-from tierd.storage.format.file_names import Mark, Suffix, segment_file
+from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.indexes import MAX_RELATIVE, AbortedEntry, encode_txn_index
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.segment.sparse_index import IndexBuilder
 
 OnGroup = Callable[[CleanedGroup], None]
 
@@ -213,3 +220,131 @@ def _map_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where:
     if not quick.tombstones:
         offsets.valued.add(base, after)
     return True
+
+
+# --- Groups adjacent segments that compaction merges into one, based on their sizes before compaction.
+@dataclass(frozen=True, slots=True)
+class SizedSegment:
+    """A source segment with the current sizes of its index files."""
+
+    source: SourceSegment
+    index_bytes: int
+    time_index_bytes: int
+
+
+class _Group:
+    """Adjacent segments and their total sizes."""
+
+    def __init__(self, first: SizedSegment) -> None:
+        self.members = [first]
+        self._log_bytes = first.source.size_bytes
+        self._index_bytes = first.index_bytes
+        self._time_index_bytes = first.time_index_bytes
+
+    def take(self, sized: SizedSegment, segment_bytes: int, index_bytes: int) -> bool:
+        """Add *sized* and return True, unless the group would become too large."""
+        log_bytes = self._log_bytes + sized.source.size_bytes
+        index = self._index_bytes + sized.index_bytes
+        times = self._time_index_bytes + sized.time_index_bytes
+        offset_overflow = sized.source.next_base - 1 - self.members[0].source.base > MAX_RELATIVE
+        if (
+            log_bytes > segment_bytes
+            or max(index, times) > index_bytes
+            or (offset_overflow and sized.source.size_bytes)
+        ):
+            return False
+        self._log_bytes, self._index_bytes, self._time_index_bytes = log_bytes, index, times
+        self.members.append(sized)
+        return True
+
+
+def group_segments(sources: Sequence[SizedSegment], segment_bytes: int, index_bytes: int) -> list[list[SizedSegment]]:
+    """Split *sources* into groups whose logs total at most *segment_bytes*, whose indexes of each kind total at most
+    *index_bytes*, and whose relative offsets fit in an index entry."""
+    result: list[_Group] = []
+    for sized in sources:
+        if not (result and result[-1].take(sized, segment_bytes, index_bytes)):
+            result.append(_Group(sized))
+    return [group.members for group in result]
+
+
+# --- Writes a compacted segment and its indexes as `.cleaned` files.
+_BUFFER_BYTES = 1024 * 1024
+
+
+class CleanedSegmentWriter:
+    """Writes one compacted segment as `.cleaned` files. Append the batches in order, then call `finish`."""
+
+    def __init__(self, disk: Disk, directory: Path, base: int, interval_bytes: int) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._base = base
+        self._interval_bytes = interval_bytes
+        self._builder = IndexBuilder(base)
+        self._aborted: list[AbortedEntry] = []
+        self._buffer = bytearray()
+        self.size_bytes = 0
+        disk.write_new(self._path(Suffix.LOG), b"")
+        self._file = disk.open(self._path(Suffix.LOG))
+
+    def append(self, batch: Buffer, header: BatchHeader) -> None:
+        """Append *batch* to the compacted segment and index it. Raises DiskFull, OSError."""
+        self._builder.note(
+            self.size_bytes, header.size_bytes, header.last_offset, header.max_timestamp_ms, self._interval_bytes
+        )
+        self.size_bytes += header.size_bytes
+        self._buffer += memoryview(batch)
+        if len(self._buffer) >= _BUFFER_BYTES:
+            self._write()
+
+    def note_aborted(self, entry: AbortedEntry) -> None:
+        """Add the `.txnindex` entry for the abort marker appended last."""
+        self._aborted.append(entry)
+
+    @property
+    def has_txn_index(self) -> bool:
+        return bool(self._aborted)
+
+    def finish(self, append_ms: int) -> None:
+        """Make the segment and its indexes durable, with *append_ms* as its mtime. Raises DiskFull, OSError."""
+        self._write()
+        self._disk.set_mtime(self._path(Suffix.LOG), append_ms)
+        self._file.fsync()
+        self.close()
+        self._builder.note_time()
+        contents = {
+            Suffix.INDEX: self._builder.offsets.to_bytes(),
+            Suffix.TIME_INDEX: self._builder.times.to_bytes(),
+        }
+        if self._aborted:
+            contents[Suffix.TXN_INDEX] = encode_txn_index(self._aborted)
+        for suffix, raw in contents.items():
+            self._disk.write_new(self._path(suffix), raw)
+            self._disk.fsync_file(self._path(suffix))
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _write(self) -> None:
+        self._file.pwrite(self._buffer, self.size_bytes - len(self._buffer))
+        self._buffer.clear()
+
+    def _path(self, suffix: Suffix) -> Path:
+        return self._directory / segment_file(self._base, suffix, Mark.CLEANED)
+
+
+def remove_marked_files(disk: Disk, directory: Path, base: int, mark: Mark) -> None:
+    """Delete the files with *mark* of an abandoned compacted segment. Raises OSError."""
+    for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
+        try:
+            disk.unlink(directory / segment_file(base, suffix, mark))
+        except FileNotFoundError:
+            continue
+
+
+def remove_cleaned_files(disk: Disk, directory: Path) -> None:
+    """Delete the `.cleaned` files of earlier runs, which would make startup undo a later swap. Raises OSError."""
+    for name in sorted(os.listdir(directory)):
+        file = parse_segment_file(name)
+        if file is not None and file.mark is Mark.CLEANED:
+            disk.unlink(directory / name)

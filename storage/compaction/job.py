@@ -1,12 +1,15 @@
-"""The compaction request and results that the broker and the worker process exchange."""
+"""Decides whether and how far to compact a partition, and describes that job to the worker process. No I/O."""
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.storage.compaction.batch_cleaner import LastBatch
-from tierd.storage.format.txn_index import AbortedEntry
+from tierd.storage.format.indexes import AbortedEntry
+from tierd.storage.view import PartitionView, SegmentView
 
 
+# --- The compaction request and results that the broker and the worker process exchange.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceSegment:
     """A closed segment to clean, offsets [base, next_base)."""
@@ -64,3 +67,88 @@ class CleanReport:
     """The first dirty offset of the next run: the job's `stop`, or less if the offset map filled up."""
     bytes_before: int
     bytes_after: int
+
+
+# --- Decides whether and how far to compact a partition. The functions are pure.
+# Two rules are added to Kafka's. Unflushed segments are not compacted, so that no file is replaced during its flush.
+# Uploaded segments are not compacted, because their remote copies cannot be rewritten.
+FirstTimestamp = Callable[[SegmentView], int | None]
+"""Returns the max timestamp of a segment's first batch, or None. Called only if max.compaction.lag.ms is set."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CleanPlan:
+    """Compact the segments in [start, stop), building the offset map from [first_dirty, stop)."""
+
+    start: int
+    first_dirty: int
+    stop: int
+    dirty_bytes: int
+    clean_bytes: int
+
+    @property
+    def ratio(self) -> float:
+        """The dirty ratio. The partition with the highest one is compacted first."""
+        return self.dirty_bytes / (self.clean_bytes + self.dirty_bytes)
+
+
+def plan_clean(
+    view: PartitionView, copied_to: int | None, first_timestamp: FirstTimestamp, now_ms: int
+) -> CleanPlan | None:
+    """Return the range to compact, or None if it is neither dirty enough nor overdue."""
+    plan = find_cleanable_range(view, copied_to, now_ms)
+    if plan is None or plan.ratio > view.settings.min_cleanable_dirty_ratio:
+        return plan
+    dirty = [segment for segment in view.closed if segment.next_base > plan.first_dirty]
+    return plan if _is_overdue(view, dirty, first_timestamp, now_ms) else None
+
+
+def find_cleanable_range(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanPlan | None:
+    """Return the cleanable range regardless of its dirty ratio, or None if it has no dirty bytes. It excludes the
+    active segment, offsets from the last stable offset or flushed offset on, and segments that start below *copied_to*.
+    """
+    settings = view.settings
+    segments = [segment for segment in view.closed if segment.base >= (copied_to or 0)]
+    if not settings.compacted or not segments:
+        return None
+    start = segments[0].base
+    first_dirty = max(view.cleaned_to or 0, start)
+    dirty = [segment for segment in segments if segment.next_base > first_dirty]
+    # A record that would be lost with the host must not replace one that was acknowledged as being in the bucket.
+    stable = view.last_stable if view.confirmed_stable is None else view.confirmed_stable
+    limit = min(stable, view.recovery_point)
+    if settings.min_compaction_lag_ms > 0:
+        limit = min(limit, _first_too_recent(dirty, now_ms - settings.min_compaction_lag_ms))
+    eligible = [segment for segment in dirty if segment.next_base <= limit]
+    dirty_bytes = sum(segment.size_bytes for segment in eligible)
+    if not dirty_bytes:
+        return None
+    clean_bytes = sum(segment.size_bytes for segment in segments if segment.base < first_dirty)
+    return CleanPlan(
+        start=start,
+        first_dirty=first_dirty,
+        stop=eligible[-1].next_base,
+        dirty_bytes=dirty_bytes,
+        clean_bytes=clean_bytes,
+    )
+
+
+def _first_too_recent(dirty: Sequence[SegmentView], before_ms: int) -> int:
+    """Return the base offset of the first segment newer than *before_ms*, or the end of all of them. A segment's time
+    is capped at its last append, so that a future timestamp cannot block compaction."""
+    for segment in dirty:
+        if segment.age_anchor_ms > before_ms:
+            return segment.base
+    return dirty[-1].next_base if dirty else 0
+
+
+def _is_overdue(
+    view: PartitionView, dirty: Sequence[SegmentView], first_timestamp: FirstTimestamp, now_ms: int
+) -> bool:
+    """Return whether the oldest dirty segment is older than max.compaction.lag.ms."""
+    lag_ms = view.settings.max_compaction_lag_ms
+    if lag_ms is None:
+        return False
+    times = [(first_timestamp(segment), segment.append_ms) for segment in dirty]
+    since = [min(at_ms, append_ms) for at_ms, append_ms in times if at_ms is not None and at_ms > 0]
+    return min(since, default=now_ms) < now_ms - lag_ms

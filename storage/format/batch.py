@@ -3,12 +3,14 @@ used names of `batch_header` are re-exported."""
 
 import struct
 from collections.abc import Buffer, Iterator, Sequence
+from dataclasses import replace
 from enum import IntEnum
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import (
     ATTRIBUTES_AT,
+    CODEC_MASK,
     CONTROL,
     CRC_AT,
     HEADER_BYTES,
@@ -20,33 +22,12 @@ from tierd.storage.format.batch_header import (
     TRANSACTIONAL,
     BatchHeader,
     actual_crc,
-    check_crc,
     encode_header,
     parse_header,
 )
 from tierd.storage.format.compression import Codec, compress
 from tierd.storage.format.legacy_messages import resolve_wrapper
 from tierd.storage.format.records import Record, encode_records, iter_records
-
-__all__ = [
-    "HEADER_BYTES",
-    "BatchHeader",
-    "ControlType",
-    "TransactionMarker",
-    "assign_offset_and_epoch",
-    "batch_size_at",
-    "check_crc",
-    "clear_log_append_bit",
-    "encode_batch",
-    "encode_control_batch",
-    "encode_header",
-    "is_commit_marker",
-    "iter_batches",
-    "parse_control",
-    "parse_header",
-    "parse_marker",
-    "set_log_append_time",
-]
 
 _I64 = struct.Struct(">q")
 _I32 = struct.Struct(">i")
@@ -209,3 +190,31 @@ def is_commit_marker(header: BatchHeader, batch: Buffer) -> bool:
     """Raises CorruptFile."""
     marker = parse_marker(header, batch)
     return marker is not None and marker.kind is ControlType.COMMIT
+
+
+# --- Rebuilds a v2 batch with fewer records or offsets. No I/O.
+_SEQUENCES = 2**31
+
+
+def rebuild_batch(header: BatchHeader, records: Sequence[Record]) -> bytes:
+    """Encode *records*, which may be none, with the offset range, producer and flags of *header*."""
+    if records:
+        base_ms = header.base_timestamp_ms if header.delete_horizon else records[0].timestamp_ms
+        max_ms = max(record.timestamp_ms for record in records)
+        header = replace(header, base_timestamp_ms=base_ms, max_timestamp_ms=max_ms)
+        payload = compress(header.codec, encode_records(records, header.base_offset, base_ms))
+    else:
+        header = replace(header, attributes=header.attributes & ~CODEC_MASK)
+        payload = b""
+    header = replace(header, size_bytes=HEADER_BYTES + len(payload), count=len(records))
+    crc = actual_crc(encode_header(header) + payload, 0, header.size_bytes)
+    return encode_header(replace(header, crc=crc)) + payload
+
+
+def rebuild_from_offset(header: BatchHeader, records: Sequence[Record], offset: int) -> bytes:
+    """Encode the part of a batch from *offset* on. Its records keep their sequence numbers."""
+    sequence = header.base_sequence
+    if sequence >= 0:
+        sequence = (sequence + offset - header.base_offset) % _SEQUENCES
+    rest = replace(header, base_offset=offset, last_offset_delta=header.last_offset - offset, base_sequence=sequence)
+    return rebuild_batch(rest, [record for record in records if record.offset >= offset])

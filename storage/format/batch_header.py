@@ -13,7 +13,7 @@ from crc32c import crc32c
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.offset_index import MAX_RELATIVE
+from tierd.storage.format.indexes import MAX_RELATIVE
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
 HEADER_BYTES = 61

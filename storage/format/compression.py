@@ -65,7 +65,7 @@ LIMIT_BYTES = 256 * 1024 * 1024
 """The default limit of `decompress`. Kafka's default request limit is 100 MiB."""
 MAX_WHOLE_BYTES = 8 * 1024 * 1024 - 4096
 """The limit of `decompress_whole`: just below the size from which malloc maps new pages for every buffer
-(tierd/cli/common/allocator.py)."""
+(tierd/cli/common/bucket_scan.py)."""
 
 _ZSTD_WINDOW_BYTES = 128 * 1024 * 1024  # the largest window that the zstd tools and Kafka accept
 _GZIP_WBITS = 31

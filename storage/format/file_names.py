@@ -25,7 +25,7 @@ LEADER_EPOCH_CHECKPOINT = "leader-epoch-checkpoint"
 PARTITION_METADATA = "partition.metadata"
 
 TMP = ".tmp"
-"""The suffix of a file that is being written (`tierd.base.disk.write_atomically`). Startup deletes such files."""
+"""The suffix of a file that is being written (`tierd.base.files.write_atomically`). Startup deletes such files."""
 
 MAX_OFFSET = 2**63 - 1
 _MAX_NAME_BYTES = 255

@@ -18,7 +18,7 @@ from tierd.storage.format.batch_header import (
     BatchHeader,
 )
 from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks, fix_lz4_header_checksum
-from tierd.storage.format.offset_index import MAX_RELATIVE
+from tierd.storage.format.indexes import MAX_RELATIVE
 
 _PREFIX = struct.Struct(">qi4xbBq")  # offset, length, magic, attributes, timestamp (v1 only)
 _LENGTH = struct.Struct(">i")

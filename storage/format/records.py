@@ -1,12 +1,11 @@
 """Encodes and decodes the records inside a batch (FORMAT.md, "Record"). Decoding and decompression are lazy, so a batch
 of any size needs little more memory than its largest record."""
 
-from collections.abc import Buffer, Iterable, Iterator
+from collections.abc import Buffer, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
-from tierd.storage.format import int64, varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks
 from tierd.storage.format.legacy_messages import iter_messages
@@ -48,7 +47,7 @@ def _iter_uncompressed(payload: memoryview, header: BatchHeader, where: str) -> 
     cursor, at = RecordCursor(payload), 0
     for _ in range(header.count):
         try:
-            length, start = varint.decode(payload, at, varint.INT_BYTES)
+            length, start = decode(payload, at, INT_BYTES)
             stop = start + length
             if length < 0 or stop > payload.nbytes:
                 raise CorruptFile(where, HEADER_BYTES + at, f"a record of {length} bytes does not fit its batch")
@@ -71,7 +70,7 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
         cursor = RecordCursor(buffer)
         while left and len(buffer) - at >= need:
             try:
-                length, start = varint.decode(buffer, at, varint.INT_BYTES)
+                length, start = decode(buffer, at, INT_BYTES)
             except IndexError:
                 need = len(buffer) - at + 1
                 break
@@ -103,7 +102,7 @@ def _decode(cursor: RecordCursor, start: int, stop: int, header: BatchHeader) ->
     """Decode the record whose body is [start, stop). Raises IndexError or ValueError."""
     offset_delta, time_delta, key, value, headers = cursor.decode_body(start, stop)
     timestamp_ms = header.max_timestamp_ms if header.log_append_time else header.base_timestamp_ms + time_delta
-    return Record(header.base_offset + offset_delta, int64.wrap(timestamp_ms), key, value, headers)
+    return Record(header.base_offset + offset_delta, wrap(timestamp_ms), key, value, headers)
 
 
 def encode_records(records: Iterable[Record], base_offset: int, base_timestamp_ms: int) -> bytes:
@@ -111,22 +110,69 @@ def encode_records(records: Iterable[Record], base_offset: int, base_timestamp_m
     out = bytearray()
     for record in records:
         body = bytearray(1)
-        varint.encode(int64.wrap(record.timestamp_ms - base_timestamp_ms), body)
-        varint.encode(record.offset - base_offset, body)
+        encode(wrap(record.timestamp_ms - base_timestamp_ms), body)
+        encode(record.offset - base_offset, body)
         _write_field(record.key, body)
         _write_field(record.value, body)
-        varint.encode(len(record.headers), body)
+        encode(len(record.headers), body)
         for name, value in record.headers:
             _write_field(name.encode("utf-8", "surrogateescape"), body)
             _write_field(value, body)
-        varint.encode(len(body), out)
+        encode(len(body), out)
         out += body
     return bytes(out)
 
 
 def _write_field(field: bytes | None, out: bytearray) -> None:
     if field is None:
-        varint.encode(-1, out)
+        encode(-1, out)
     else:
-        varint.encode(len(field), out)
+        encode(len(field), out)
         out += field
+
+
+# --- Signed 64-bit arithmetic, which Kafka uses for timestamps and their deltas.
+MIN = -(2**63)
+MAX = 2**63 - 1
+
+
+def wrap(value: int) -> int:
+    """Return *value* as a Java `long`, which wraps around on overflow."""
+    return value if MIN <= value <= MAX else (value - MIN) % 2**64 + MIN
+
+
+# --- Zigzag varints as used in Kafka records: groups of 7 bits, least significant first.
+INT_BYTES = 5
+LONG_BYTES = 10
+
+
+class BadVarint(ValueError):
+    """A varint has more bytes than its type allows."""
+
+
+def decode(buf: Sequence[int], position: int, most_bytes: int = LONG_BYTES) -> tuple[int, int]:
+    """Return the value at *position* and the position after it. Raise IndexError if *buf* ends first, and BadVarint if
+    the value is longer than *most_bytes*."""
+    byte = buf[position]
+    if byte < 0x80:  # nearly all lengths and deltas
+        return (byte >> 1) ^ -(byte & 1), position + 1
+    value = byte & 0x7F
+    shift = 7
+    while True:
+        position += 1
+        if shift >= 7 * most_bytes:
+            raise BadVarint(f"a varint of more than {most_bytes} bytes")
+        byte = buf[position]
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return (value >> 1) ^ -(value & 1), position + 1
+        shift += 7
+
+
+def encode(value: int, out: bytearray) -> None:
+    """Append *value* (64 bits at most) to *out*."""
+    rest = (value << 1) ^ (value >> 63)
+    while rest > 0x7F:
+        out.append(rest & 0x7F | 0x80)
+        rest >>= 7
+    out.append(rest)

@@ -1,20 +1,20 @@
-"""The ballast: a file in the state directory that is deleted to free space when the disk fills up.
-
-Without it tierd's SQLite databases could not record anything, not even the evictions that free space. It is released
-when a database write or a periodic check finds the disk full, and created again once there is enough space.
-"""
+"""Ballast: files that reserve disk space, and are deleted when the disk is full."""
 
 import errno
 import logging
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.files import path_exists
 from tierd.config.state_files import BALLAST
-from tierd.storage.fs.disk_space import measure_disk_space
+from tierd.storage.fs.disk_space import DiskSpace, measure_disk_space
 
 log = logging.getLogger(__name__)
 
+# --- The ballast: a file in the state directory that is deleted to free space when the disk fills up.
+# Without it tierd's SQLite databases could not record anything, not even the evictions that free space. It is released
+# when a database write or a periodic check finds the disk full, and created again once there is enough space.
 BALLAST_BYTES = 4 << 20
 _FILE_SYSTEM_DIVISOR = 16  # the ballast takes at most 1/16 of the file system
 _MIN_FREE_BYTES = 64 << 10
@@ -84,3 +84,48 @@ def _create(path: Path, size_bytes: int) -> None:
             raise
     finally:
         os.close(fd)
+
+
+# --- The ballast of a data directory: enough space and inodes to roll a segment and to write the checkpoints.
+# Another process can use up the reserve, but not this. The files have no names, so the directory stays as Kafka expects
+# it, and their space is free again for the startup after a crash. The state directory's ballast does the same for the
+# databases.
+_FILES = 6
+_DATA_FILE_SYSTEM_DIVISOR = 64
+_AMPLE_FACTOR = 4
+"""The ballast is allocated only if this many times its size is free."""
+
+
+class DataBallast:
+    """Unnamed files that reserve space and inodes in a data directory. Not thread-safe."""
+
+    def __init__(self, directory: Path, reserve_bytes: int) -> None:
+        self._directory = directory
+        self._reserve_bytes = reserve_bytes
+        self._fds: list[int] = []
+
+    def should_allocate(self, space: DiskSpace) -> bool:
+        ample_bytes = self._reserve_bytes + _AMPLE_FACTOR * _size_bytes(space)
+        return not self._fds and _size_bytes(space) > 0 and space.has_free(ample_bytes, _AMPLE_FACTOR * _FILES)
+
+    def should_release(self, space: DiskSpace) -> bool:
+        return bool(self._fds) and not space.has_free(_size_bytes(space), _FILES)
+
+    def allocate(self, space: DiskSpace) -> None:
+        """A failure leaves no ballast. Some file systems, such as NFS, have no files without a name."""
+        try:
+            for _ in range(_FILES):
+                self._fds.append(os.open(self._directory, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, 0o600))
+            os.posix_fallocate(self._fds[0], 0, _size_bytes(space))
+        except OSError as error:
+            log.debug("cannot reserve disk space: %s", error, extra={"directory": str(self._directory)})
+            self.release()
+
+    def release(self) -> None:
+        while self._fds:
+            with suppress(OSError):  # The descriptor is closed even if the disk has failed.
+                os.close(self._fds.pop())
+
+
+def _size_bytes(space: DiskSpace) -> int:
+    return min(BALLAST_BYTES, space.total_bytes // _DATA_FILE_SYSTEM_DIVISOR)

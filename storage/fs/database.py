@@ -10,9 +10,9 @@ from pathlib import Path
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.base.files import path_exists
-from tierd.config.file_access import advise_on_denied_access, stat_nearest
+from tierd.config.input_files import advise_on_denied_access, stat_nearest
 from tierd.storage.fs import ballast
-from tierd.storage.fs.file_modes import PRIVATE_FILE
+from tierd.storage.fs.posix_disk import PRIVATE_FILE
 
 _CORRUPT_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _LOCKED_CODES = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED})

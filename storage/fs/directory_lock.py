@@ -1,16 +1,20 @@
-"""The lock on a data directory. It uses `fcntl.lockf` on `.lock`, because Kafka's JVM does not see `flock` locks."""
+"""Locks a data directory, and distinguishes it from a later directory with the same path."""
 
+import ctypes
 import errno
 import fcntl
+import hashlib
 import os
+import struct
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.errors import StartRefused
 from tierd.storage.format.file_names import LOCK
-from tierd.storage.fs.directory_identity import is_at_path
-from tierd.storage.fs.file_modes import choose_file_mode
+from tierd.storage.fs.posix_disk import choose_file_mode
 
 
+# --- The lock on a data directory. It uses `fcntl.lockf` on `.lock`, because Kafka's JVM does not see `flock` locks.
 class DirectoryLock:
     """An exclusive lock on a data directory, held from construction until `release`.
 
@@ -51,3 +55,61 @@ class DirectoryLock:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
+
+
+# --- Distinguishes a directory from a later one with the same path.
+# File systems reuse inode numbers immediately, so the inode's generation number or birth time is needed as well. The
+# identity survives renames and reboots, but not copying.
+_FS_IOC_GETVERSION = 0x80087601
+_AT_EMPTY_PATH = 0x1000
+_STATX_BTIME = 0x800
+_STATX = struct.Struct("=I76xqI164x")  # stx_mask, stx_btime.tv_sec, stx_btime.tv_nsec
+_statx = getattr(ctypes.CDLL(None), "statx", None)
+
+
+class DirectoryIdentity(NamedTuple):
+    digest: str
+    is_unique: bool
+    """False if the file system reports only an inode number, which a later directory may have too."""
+
+
+def is_at_path(opened: os.stat_result, path: Path) -> bool:
+    """Return whether *path* still leads to the file that had the status *opened*. The caller must keep that file open,
+    so that its inode number is not reused. Raises OSError if the disk has failed."""
+    try:
+        return os.path.samestat(opened, os.stat(path))
+    except FileNotFoundError, NotADirectoryError:
+        return False
+
+
+def identify_directory(path: Path) -> DirectoryIdentity:
+    """Return an identity that distinguishes this directory from a later one at *path*. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        return identify_open_directory(fd)
+    finally:
+        os.close(fd)
+
+
+def identify_open_directory(fd: int) -> DirectoryIdentity:
+    """Return the open directory's identity, a hash of its inode number, generation and birth time. Raises OSError."""
+    generation, birth_ns = _read_generation(fd), _read_birth_ns(fd)
+    digest = hashlib.sha256(f"{os.fstat(fd).st_ino} {generation} {birth_ns}".encode()).hexdigest()[:24]
+    return DirectoryIdentity(digest, is_unique=bool(generation or birth_ns))
+
+
+def _read_generation(fd: int) -> int:
+    """Return the inode's generation number, or 0 if the file system does not report one."""
+    try:
+        return int.from_bytes(fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8)), "little")
+    except OSError:
+        return 0
+
+
+def _read_birth_ns(fd: int) -> int:
+    """Return the inode's creation time, or 0 if the C library, the kernel or the file system does not report one."""
+    result = ctypes.create_string_buffer(_STATX.size)
+    if _statx is None or _statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, result) != 0:
+        return 0
+    mask, seconds, nanoseconds = _STATX.unpack(result.raw)
+    return int(seconds * 1_000_000_000 + nanoseconds) if mask & _STATX_BTIME else 0

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from pathlib import Path
 
 from tierd.base import fd_limits
-from tierd.base.disk import Disk, DiskFile
+from tierd.base.files import Disk, DiskFile
 
 
 class FileHandle:

@@ -6,9 +6,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.base.ids import ID_BYTES, NO_ID, Uuid
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, TIERD_PROPERTIES
 from tierd.storage.format.metadata_files import (

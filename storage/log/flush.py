@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull, TierdError
+from tierd.base.files import Disk, FsyncErrors, fsync_each
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file

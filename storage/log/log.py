@@ -22,17 +22,14 @@ from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, S
 from tierd.storage.format.batch import ControlType, assign_offset_and_epoch, encode_control_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, BatchHeader, parse_header
 from tierd.storage.format.batch_walk import IndexedRun
-from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.indexes import MAX_RELATIVE
 from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
-from tierd.storage.format.offset_index import MAX_RELATIVE
+from tierd.storage.format.metadata_files import EpochEntry
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.fs.disk_failure import DirectoryHealth
-from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_batch
-from tierd.storage.log.batch_validation import check_batch
+from tierd.storage.log.batch_validation import RecordValidator, check_batch, validate_records
 from tierd.storage.log.flush import FlushJob, FlushState, LogEnd, flush_due
 from tierd.storage.log.log_compaction import LogCompaction
-from tierd.storage.log.lost_markers import write_lost_markers
-from tierd.storage.log.record_validation import RecordValidator, validate_records
 from tierd.storage.log.remote_seed import (
     SeedFiles,
     load_seed,
@@ -41,10 +38,11 @@ from tierd.storage.log.remote_seed import (
     replay_from_seed,
     reset_to_empty_segment,
 )
-from tierd.storage.log.roll import must_roll, roll_segments
+from tierd.storage.log.roll import AppendResult, apply_timestamp_type, must_roll, roll_segments, write_batch
 from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
-from tierd.storage.recovery.changed_files import describe_active_change, plan_size_check, reload_segment
+from tierd.storage.recovery.gap_markers import write_lost_markers
 from tierd.storage.recovery.lazy_validation import validate_closed_segment
+from tierd.storage.recovery.leftover_files import describe_active_change, plan_size_check, reload_segment
 from tierd.storage.recovery.log_loader import LoadedLog
 from tierd.storage.recovery.segment_recovery import Truncation
 from tierd.storage.retention import active_has_expired
@@ -52,9 +50,9 @@ from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
-from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
+from tierd.storage.state.quarantine import LogContext
 from tierd.storage.state.segment_inventory import write_inventory
 from tierd.storage.view import (
     EMPTY_SLICE,

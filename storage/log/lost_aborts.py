@@ -12,8 +12,8 @@ from tierd.base.offset_ranges import intersect
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.log.log import Log
 from tierd.storage.log.remote_seed import parse_remote_snapshot
-from tierd.storage.recovery.changed_files import reopen_segment
-from tierd.storage.recovery.txn_index_rebuild import abort_undecided
+from tierd.storage.recovery.leftover_files import reopen_segment
+from tierd.storage.recovery.segment_recovery import abort_undecided
 from tierd.storage.segment.segment import Segment
 
 

@@ -9,8 +9,8 @@ from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.batch_header import parse_header
-from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import Suffix, log_file
+from tierd.storage.format.metadata_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.roll import new_segment
 from tierd.storage.recovery.segment_recovery import SegmentRecovery
@@ -18,10 +18,8 @@ from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
-from tierd.storage.state.log_context import LogContext
-from tierd.storage.state.producer_snapshots import ProducerSnapshots
-from tierd.storage.state.producer_state import ProducerStateManager
-from tierd.storage.state.quarantine import Quarantine
+from tierd.storage.state.producer_state import ProducerSnapshots, ProducerStateManager
+from tierd.storage.state.quarantine import LogContext, Quarantine
 from tierd.storage.state.segment_inventory import write_inventory
 from tierd.storage.view import ComparedSegment, LogSeed
 

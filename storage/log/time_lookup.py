@@ -14,7 +14,7 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import read_header
-from tierd.storage.log.hidden_timestamps import SegmentTimes, TimestampCheck, max_timestamp_of, plan_checks
+from tierd.storage.format.timestamps import SegmentTimes, TimestampCheck, max_timestamp_of, plan_checks
 from tierd.storage.segment.index_cache import IndexCache
 from tierd.storage.segment.log_reader import LogReader, iter_batch_positions
 from tierd.storage.segment.segment import Segment

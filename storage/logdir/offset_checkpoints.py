@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.files import Disk, write_atomically
 from tierd.base.ids import TopicPartition
-from tierd.storage.format.checkpoint_files import encode_checkpoint, parse_checkpoint, read_checkpoint
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.format.metadata_files import encode_checkpoint, parse_checkpoint, read_checkpoint
 from tierd.storage.log.log import Log
 
 log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.base.disk import Disk, DiskFile
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
+from tierd.base.files import Disk, DiskFile
 from tierd.storage.format.file_names import (
     LEADER_EPOCH_CHECKPOINT,
     PARTITION_METADATA,

@@ -16,7 +16,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.config.topic_names import KRAFT_LOG
-from tierd.storage.format import file_names, offset_index, time_index
+from tierd.storage.format import file_names, indexes
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.file_names import Mark, MarkedDirectory, SegmentFile, Suffix, segment_file
 from tierd.storage.format.segment_scan import WINDOW_BYTES, scan_segment
@@ -248,8 +248,8 @@ def measure_segment(files: SegmentFiles, *, stop: int | None = None, deep: bool 
     """Find the last valid batch, or the last one that ends at or before offset *stop*. Only the batches from the last
     index entry on are checked, unless *deep* is set or that entry is unusable. Raises OSError."""
     # A broker writes the log before the indexes, so reading them first never finds entries beyond the end of the log.
-    entry = offset_index.OffsetIndex(_index_tail(files.path(Suffix.INDEX), offset_index.ENTRY_BYTES), files.base).last
-    time = time_index.TimeIndex(_index_tail(files.path(Suffix.TIME_INDEX), time_index.ENTRY_BYTES), files.base).last
+    entry = indexes.OffsetIndex(_index_tail(files.path(Suffix.INDEX), indexes.OFFSET_ENTRY_BYTES), files.base).last
+    time = indexes.TimeIndex(_index_tail(files.path(Suffix.TIME_INDEX), indexes.TIME_ENTRY_BYTES), files.base).last
     if time is not None and (time.timestamp_ms < 0 or time.offset < files.base):
         time = None
     with files.path().open("rb", buffering=0) as file:
@@ -282,7 +282,7 @@ def position_of(extent: SegmentExtent, offset: int) -> int:
     if offset >= extent.next_offset:
         return extent.valid_bytes
     try:
-        entry = offset_index.OffsetIndex(extent.files.path(Suffix.INDEX).read_bytes(), extent.base).floor(offset - 1)
+        entry = indexes.OffsetIndex(extent.files.path(Suffix.INDEX).read_bytes(), extent.base).floor(offset - 1)
     except FileNotFoundError:
         entry = None
     where = str(extent.files.path())

@@ -12,17 +12,19 @@ from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.format.file_names import Suffix, segment_file
+from tierd.storage.format.indexes import TXN_ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.format.snapshot_file import ProducerEntry
-from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.recovery.directory_inspection import SegmentExtent, SegmentFiles, measure_segment
-from tierd.storage.recovery.txn_index_rebuild import load_producers_at
-from tierd.storage.segment.segment import read_index_tail
+from tierd.storage.recovery.leftover_files import reopen_segment
+from tierd.storage.recovery.segment_recovery import load_producers_at
+from tierd.storage.segment.segment import Segment, read_index_tail
+from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.state.quarantine import LogContext
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +96,7 @@ def find_unmarked_gap(directory: Path, base: int) -> int | None:
     """
     path = directory / segment_file(base, Suffix.TXN_INDEX)
     with suppress(FileNotFoundError, CorruptFile):  # a corrupt index is rebuilt on first use
-        if any(map(_is_from_old_restore, parse_txn_index(read_index_tail(path, ENTRY_BYTES))[-1:])):
+        if any(map(_is_from_old_restore, parse_txn_index(read_index_tail(path, TXN_ENTRY_BYTES))[-1:])):
             entries = takewhile(_is_from_old_restore, reversed(parse_txn_index(path.read_bytes())))
             return min(entry.marker_offset for entry in entries)
     return None
@@ -204,3 +206,28 @@ def _has_records_after(extent: SegmentExtent) -> bool:
 
 def _list_producers(entries: Iterable[AbortedEntry]) -> list[int]:
     return [entry.producer_id for entry in entries]
+
+
+# --- Writes the abort markers again that a closed segment has lost (ENGINE.md, "Lost files"). Event loop thread only.
+# The transaction index still has their entries, but that is not enough. A consumer needs the marker to see where the
+# aborted records end, and a segment without batches is uploaded without its indexes.
+def write_lost_markers(
+    context: LogContext, segments: SegmentList, segment: Segment, stop: int, epoch_at: Callable[[int], int | None]
+) -> None:
+    """Durably append the indexed markers that follow the last batch of *segment*, which is validated and ends at
+    *stop*. The call can be repeated. Raises CorruptFile, RepairInProgress, DiskFull, OSError."""
+    end = measure_segment(SegmentFiles(segment.directory, segment.base)).next_offset
+    entries = list(context.indexes.aborted(segment, stop).since(end))
+    if not entries:
+        return
+    producers: list[ProducerEntry] = []
+    with suppress(CorruptFile):  # no reader compares the epochs of a stored marker
+        producers = load_producers_at(segment.directory, stop).entries()
+    largest = segment.largest_timestamp()
+    timestamp_ms = segment.append_ms if largest is None else largest[0]
+    markers = b"".join(encode_markers(entries, producers, timestamp_ms, epoch_at))
+    with closing(context.disk.open(segment.handle.path)) as file:
+        file.pwrite(markers, segment.size_bytes)
+        context.disk.set_mtime(segment.handle.path, segment.append_ms)
+        file.fsync()
+    reopen_segment(context, segments, segment, segment.size_bytes + len(markers), has_txn_index=True)

@@ -16,18 +16,15 @@ from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.file_names import Suffix
-from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
-from tierd.storage.format.offset_index import OffsetIndex
-from tierd.storage.format.time_index import ENTRY_BYTES as TIME_ENTRY_BYTES
-from tierd.storage.format.time_index import TimeIndex
+from tierd.storage.format.indexes import OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES, OffsetIndex, TimeIndex
 from tierd.storage.recovery.segment_recovery import Truncation, truncate_segment
 from tierd.storage.segment.index_rebuild import RebuiltIndexes
 from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions
 from tierd.storage.segment.segment import Segment, read_index_tail
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import OffsetEntries
-from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap, GapTracker
+from tierd.storage.state.quarantine import LogContext
 
 log = logging.getLogger(__name__)
 

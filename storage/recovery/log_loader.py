@@ -8,51 +8,57 @@ import logging
 import os
 import sys
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 
-from tierd.base.disk import write_atomically
 from tierd.base.errors import CorruptFile, StartRefused
-from tierd.base.files import path_exists
+from tierd.base.files import is_regular_file, path_exists, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic_settings import TopicSettings
+from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
-from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header, refuse_unknown_format
+from tierd.storage.format.file_names import Mark, Suffix, index_file, parse_segment_file, segment_file
+from tierd.storage.format.indexes import (
+    OFFSET_ENTRY_BYTES,
+    AbortedEntry,
+    OffsetIndex,
+    encode_txn_index,
+    parse_txn_index,
+)
 from tierd.storage.format.segment_scan import read_header
 from tierd.storage.format.snapshot_file import open_transactions
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
-from tierd.storage.recovery.changed_files import create_empty_log
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
-from tierd.storage.recovery.format_check import check_formats
 from tierd.storage.recovery.gap_markers import GapMarkerWriter, find_unmarked_gap
 from tierd.storage.recovery.leftover_files import (
+    FoundFile,
     PartitionFiles,
+    RecordedChanges,
     clean_up_leftovers,
+    create_empty_log,
+    find_damaged_segments,
     remove_orphaned_indexes,
 )
-from tierd.storage.recovery.missing_segments import FoundFile, RecordedChanges, find_damaged_segments
-from tierd.storage.recovery.producer_history import load_recent_batches
-from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
-from tierd.storage.recovery.txn_index_rebuild import abort_undecided
-from tierd.storage.segment.first_append import estimate_first_append_ms
-from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
-from tierd.storage.segment.load_progress import LoadProgressMeter
+from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation, abort_undecided
+from tierd.storage.segment.index_rebuild import LoadProgressMeter, rebuild_indexes, walk_segment
 from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions, read_last_epoch
-from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
-from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_index_tail, read_indexes, remove_files
+from tierd.storage.segment.segment_list import SegmentList, estimate_first_append_ms
 from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
-from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap
-from tierd.storage.state.producer_snapshots import ProducerSnapshots
-from tierd.storage.state.producer_state import ProducerStateManager
-from tierd.storage.state.segment_inventory import ListedSegment, list_segments, read_inventory, write_inventory
-from tierd.storage.state.txn_index_inventory import TxnIndexInventory
+from tierd.storage.state.producer_state import RETAINED_BATCHES, ProducerSnapshots, ProducerStateManager
+from tierd.storage.state.quarantine import LogContext
+from tierd.storage.state.segment_inventory import (
+    ListedSegment,
+    TxnIndexInventory,
+    list_segments,
+    read_inventory,
+    write_inventory,
+)
 
 log = logging.getLogger(__name__)
 
@@ -591,3 +597,113 @@ def load_logs(context: LogContext, found: Sequence[PartitionToLoad], meter: Load
             threads.shutdown(wait=False, cancel_futures=True)
     failed = [future for future in done if future.exception()]
     return [future.result() for future in failed or futures]
+
+
+# --- Read-only check for unknown message formats, run before a partition directory is modified.
+_NEWEST_SEGMENTS = 16
+"""A newer format appears at the end of a log. Older segments are not opened, to keep startup fast."""
+
+
+def check_formats(directory: Path, recover_from: int | None) -> None:
+    """Raise UnknownFormat if the log ends with a batch of an unknown format, or a recent segment starts with one.
+
+    Segments from offset *recover_from* on count as recent. Corruption is ignored here. An unknown batch elsewhere is
+    refused when it is first read. Raises OSError.
+    """
+    with os.scandir(directory) as entries:
+        logs = sorted(
+            (file.offset, entry.path)
+            for entry in entries
+            if (file := parse_segment_file(entry.name)) is not None
+            and file.suffix is Suffix.LOG
+            and file.mark in (Mark.NONE, Mark.SWAP)
+            and entry.is_file()
+        )
+    first = len(logs) - _NEWEST_SEGMENTS
+    if recover_from is not None:
+        first = min(first, bisect_right(logs, recover_from, key=lambda log: log[0]) - 1)
+    for base, path in logs[max(first, 0) :]:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            size_bytes = os.fstat(fd).st_size
+            refuse_unknown_format(os.pread(fd, HEADER_BYTES, 0), path, 0, size_bytes, base)
+            if path == logs[-1][1]:
+                _check_tail(fd, directory / index_file(base), path, base, size_bytes)
+        finally:
+            os.close(fd)
+
+
+def _check_tail(fd: int, index: Path, path: str, base: int, size_bytes: int) -> None:
+    """Raise UnknownFormat if a batch from the last index entry on has an unknown format. A wrong entry may point at
+    bytes that only look like an unknown batch, so a finding is confirmed by a walk from the start of the segment."""
+    last = OffsetIndex(read_index_tail(index, OFFSET_ENTRY_BYTES), base).last if is_regular_file(index) else None
+    position = 0 if last is None else max(last.position, 0)
+    if position and _find_unknown(fd, position, path, base, size_bytes) is None:
+        return
+    if (found := _find_unknown(fd, 0, path, base, size_bytes)) is not None:
+        raise found
+
+
+def _find_unknown(fd: int, position: int, path: str, base: int, size_bytes: int) -> UnknownFormat | None:
+    try:
+        for _ in iter_batch_positions(fd, position, size_bytes, path, base):
+            pass
+    except CorruptFile as error:
+        return error if isinstance(error, UnknownFormat) else None
+    return None
+
+
+# --- Restores each producer's recent batches from the tail of the log; a snapshot holds only the last one.
+# A client has up to five batches in flight, and resends all of them if a shutdown loses the responses. Each must be
+# recognized as a duplicate, even after a roll or restart.
+TAIL_BYTES = 4 * MIB
+"""How much of the log to search. It must hold five batches of a producer and those of others in between."""
+_WINDOW_BYTES = 64 * 1024
+
+
+def load_recent_batches(producers: ProducerStateManager, segments: SegmentList, stop: int) -> None:
+    """Add the batches before offset *stop* to *producers*, the state at that offset. Safe in any thread. Only headers
+    are read, and only if a producer wrote in the tail. Corruption ends the search early."""
+    oldest = [
+        state.batches[0].first_offset for state in producers.producers if 0 < len(state.batches) < RETAINED_BATCHES
+    ]
+    if not oldest:
+        return
+    bytes_left, headers = TAIL_BYTES, list[BatchHeader]()
+    for segment in reversed(segments.since(0)[: segments.find(stop - 1) + 1]):
+        offset, position = _tail_of(segment, bytes_left)
+        if offset < max(oldest):  # otherwise all wanted batches are further back
+            headers = [*_headers(segment, position, stop), *headers]
+        bytes_left -= segment.size_bytes - position
+        if bytes_left <= 0:
+            break
+    producers.recall(headers)
+
+
+def _tail_of(segment: Segment, tail_bytes: int) -> tuple[int, int]:
+    """Return a lower bound for the offset, and the position, of a batch about *tail_bytes* before the end."""
+    if segment.size_bytes <= tail_bytes:
+        return segment.base, 0
+    try:
+        entry = OffsetIndex(segment.path(Suffix.INDEX).read_bytes(), segment.base).floor_position(
+            segment.size_bytes - tail_bytes
+        )
+    except FileNotFoundError:
+        entry = None
+    return (segment.base, 0) if entry is None else (entry.offset, entry.position)
+
+
+def _headers(segment: Segment, position: int, stop: int) -> Iterator[BatchHeader]:
+    """Yield the headers of data batches with a producer id, from *position* to offset *stop* or any corruption."""
+    with segment.handle.path.open("rb", buffering=_WINDOW_BYTES) as file:
+        while position < segment.size_bytes:
+            file.seek(position)
+            try:
+                header = parse_header(file.read(HEADER_BYTES), 0, segment.where)
+            except CorruptFile:
+                return
+            if header.base_offset >= stop:
+                return
+            if header.has_producer and not header.control:
+                yield header
+            position += header.size_bytes

@@ -5,10 +5,8 @@ from collections.abc import Callable
 from functools import partial
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.segment.aborted_transactions import AbortedTransactions
-from tierd.storage.segment.index_rebuild import RebuiltIndexes, RebuiltTxnIndex, StagedFiles
-from tierd.storage.segment.repair_queue import RepairQueue
-from tierd.storage.segment.segment import Segment, SegmentIndexes, read_aborted, read_indexes
+from tierd.storage.segment.index_rebuild import RebuiltIndexes, RebuiltTxnIndex, RepairQueue, StagedFiles
+from tierd.storage.segment.segment import AbortedTransactions, Segment, SegmentIndexes, read_aborted, read_indexes
 
 DEFAULT_LIMIT_BYTES = 16 * 1024 * 1024
 

@@ -1,20 +1,18 @@
 """Rebuilds segment indexes. New files are staged in any thread and renamed into place on the event loop."""
 
 import os
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile
-from tierd.base.files import path_exists
-from tierd.storage.errors import UnknownFormat
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.files import Disk, path_exists
+from tierd.storage.errors import RepairInProgress, UnknownFormat
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.file_names import TMP, Suffix, segment_file
-from tierd.storage.format.segment_scan import SegmentScan, pread, scan_segment
-from tierd.storage.segment.aborted_transactions import AbortedTransactions
-from tierd.storage.segment.load_progress import LoadProgressMeter
-from tierd.storage.segment.segment import Segment, SegmentIndexes
+from tierd.storage.format.segment_scan import Read, SegmentScan, pread, scan_segment
+from tierd.storage.segment.segment import AbortedTransactions, Segment, SegmentIndexes
 from tierd.storage.segment.sparse_index import IndexBuilder
 
 OnBatch = Callable[[int, int, BatchHeader], None]
@@ -169,3 +167,161 @@ def _discard(disk: Disk, paths: Iterable[Path]) -> None:
 
 def _temporary_path(path: Path) -> Path:
     return path.with_name(path.name + TMP)
+
+
+# --- Runs segment repairs in a background thread, or inline if there is none.
+# The thread does not touch the log's in-memory state, and stages any file that could be replaced concurrently. The
+# event loop applies the result unless the segment has been removed, and the failed read is retried. Meanwhile the log
+# can be appended to, rolled, compacted or deleted as usual.
+RepairWork = Callable[[], Callable[[], None]]
+"""Runs in any thread and returns the step for the event loop. Both raise CorruptFile, DiskFull, OSError."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RepairTask:
+    """A segment repair to run in the background.
+
+    The receiver runs `work` in a thread and the function that it returns on the event loop, then calls
+    `RepairQueue.end`.
+    """
+
+    segment: Segment
+    work: RepairWork
+
+
+class RepairQueue:
+    """The repairs of one data directory, at most one per segment. Event loop thread only."""
+
+    def __init__(self) -> None:
+        self.hand_over: Callable[[RepairTask], None] | None = None
+        """Passes a task to a thread. If None, repairs run inline."""
+        self.ended = 0
+        """The number of finished background repairs."""
+        self._in_progress: set[Segment] = set()
+        self._failed: dict[Segment, TierdError | OSError] = {}
+
+    def do(self, segment: Segment, work: RepairWork) -> None:
+        """Run *work* inline, or start it in the background and raise RepairInProgress. If the segment's previous
+        background repair failed, raise its error once instead."""
+        if self.hand_over is None:
+            work()()
+            return
+        if (error := self._failed.pop(segment, None)) is not None:
+            raise error
+        if segment not in self._in_progress:
+            self._in_progress.add(segment)
+            self.hand_over(RepairTask(segment, work))
+        self.check(segment)
+
+    def check(self, segment: Segment) -> None:
+        """Raise RepairInProgress if *segment* is being repaired."""
+        if segment in self._in_progress:
+            raise RepairInProgress(f"{segment.where} is being repaired")
+
+    def end(self, repair: RepairTask, error: TierdError | OSError | None = None) -> None:
+        """Finish *repair*. The next `do` for the segment raises *error*, and the one after that retries."""
+        self.ended += 1
+        self._in_progress.discard(repair.segment)
+        if error is not None and not repair.segment.gone:
+            self._failed[repair.segment] = error
+
+    def busy(self, directory: Path) -> bool:
+        """Return whether a segment in the partition directory *directory* is being repaired."""
+        return any(segment.directory == directory for segment in self._in_progress)
+
+
+# --- Progress reporting and cancellation for loading the logs of a data directory.
+class LoadCancelled(TierdError):
+    """Loading was cancelled. The next startup continues from the current state of the files."""
+
+
+REPORT_BYTES = 8 * 1024 * 1024
+"""Progress within a large segment is reported at this interval."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadProgress:
+    """The remaining work in one data directory."""
+
+    directory: Path
+    logs: int
+    logs_left: int
+    segments_left: int
+    """The segments that still have to be scanned for recovery."""
+    bytes_left: int
+
+
+OnProgress = Callable[[LoadProgress], None]
+"""Called by the loading threads, one call at a time. It may raise LoadCancelled to stop them."""
+
+
+def no_progress(_: LoadProgress) -> None:
+    return
+
+
+class LoadProgressMeter:
+    """Counts the recovery work of one data directory. Thread-safe."""
+
+    def __init__(self, directory: Path, logs: int, on_progress: OnProgress = no_progress) -> None:
+        self._directory = directory
+        self._on_progress = on_progress
+        self._lock = threading.Lock()
+        self._logs = self._logs_left = logs
+        self._segments_left = 0
+        self._bytes_left = 0
+        self._unreported_bytes = 0
+        self._stopped = False
+        self.segments_read = 0
+        self.bytes_read = 0
+
+    def stop(self) -> None:
+        """Make the next counted read raise LoadCancelled."""
+        self._stopped = True
+
+    def expect(self, segments: int, size_bytes: int) -> None:
+        """Add to the remaining work."""
+        with self._lock:
+            self._segments_left += segments
+            self._bytes_left += size_bytes
+
+    def counted(self, read: Read) -> Read:
+        """Wrap *read* so that it counts the bytes read, and raises LoadCancelled after `stop`."""
+
+        def counted_read(position: int, length: int) -> memoryview:
+            data = memoryview(read(position, length))
+            self._read(data.nbytes)
+            return data
+
+        return counted_read
+
+    def _read(self, size_bytes: int) -> None:
+        with self._lock:
+            if self._stopped:
+                raise LoadCancelled
+            self._bytes_left = max(0, self._bytes_left - size_bytes)
+            self.bytes_read += size_bytes
+            self._unreported_bytes += size_bytes
+            if self._unreported_bytes >= REPORT_BYTES:
+                self._report()
+
+    def begin(self) -> None:
+        """Report the initial estimate."""
+        with self._lock:
+            self._report()
+
+    def segment_done(self) -> None:
+        with self._lock:
+            self.segments_read += 1
+            self._segments_left = max(0, self._segments_left - 1)
+            self._report()
+
+    def log_done(self) -> None:
+        with self._lock:
+            self._logs_left -= 1
+            self._report()
+
+    def _report(self) -> None:
+        self._unreported_bytes = 0
+        self._on_progress(
+            LoadProgress(self._directory, self._logs, self._logs_left, self._segments_left, self._bytes_left)
+        )

@@ -19,8 +19,8 @@ from tierd.storage.format.batch_header import (
     refuse_unknown_format,
 )
 from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.indexes import OFFSET_ENTRY_BYTES, OffsetIndex
 from tierd.storage.format.legacy_messages import resolve_wrapper
-from tierd.storage.format.offset_index import ENTRY_BYTES, OffsetIndex
 from tierd.storage.fs.fd_cache import FileHandle
 from tierd.storage.segment.index_cache import IndexCache
 from tierd.storage.segment.segment import Segment, read_index_tail
@@ -340,7 +340,7 @@ def read_last_epoch(segment: Segment) -> int | None:
     """Return the leader epoch of the segment's last batch, or None if a file is damaged. It does not use the descriptor
     or index cache. Raises OSError."""
     try:
-        entry = OffsetIndex(read_index_tail(segment.path(Suffix.INDEX), ENTRY_BYTES), segment.base).last
+        entry = OffsetIndex(read_index_tail(segment.path(Suffix.INDEX), OFFSET_ENTRY_BYTES), segment.base).last
         start = 0 if entry is None else max(entry.position, 0)
         with segment.handle.path.open("rb", buffering=0) as file:
             batches = iter_batch_positions(file.fileno(), start, segment.size_bytes, segment.where)

@@ -1,8 +1,17 @@
 """The ordered list of a partition's local segments. Event loop thread only."""
 
+import os
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
 
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile
+from tierd.base.files import Disk
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.format.file_names import PARTITION_METADATA, Mark, log_file, snapshot_file
 from tierd.storage.segment.segment import Segment
 
 
@@ -108,3 +117,103 @@ def _mark_removed(segments: list[Segment]) -> list[Segment]:
     for segment in segments:
         segment.gone = True
     return segments
+
+
+# --- Estimates when a segment from before this run got its first record. Blocking.
+_MTIME_RESOLUTION_MS = 10
+_ENOUGH_BATCHES, _MAX_BATCHES = 2, 32
+
+
+def find_earliest_ms(fd: int, position: int, not_before_ms: int, append_ms: int) -> int | None:
+    """Return the earliest possible timestamp among the first batches from *position* on, or None if they have none.
+
+    One misdated batch then does not decide. *append_ms* is the time of the last append. Raises OSError.
+    """
+    times_ms: list[int] = []
+    with suppress(CorruptFile):  # including the end of the file
+        for _ in range(_MAX_BATCHES):
+            header = parse_header(os.pread(fd, HEADER_BYTES, position))
+            if not_before_ms <= header.max_timestamp_ms <= append_ms + _MTIME_RESOLUTION_MS:
+                times_ms.append(min(header.max_timestamp_ms, append_ms))
+            if len(times_ms) == _ENOUGH_BATCHES:
+                break
+            position += header.size_bytes
+    return min(times_ms, default=None)
+
+
+def estimate_first_append_ms(directory: Path, base: int, append_ms: int) -> int:
+    """Return the timestamp of an early batch, if it is between the segment's creation and its last append.
+
+    Otherwise return the creation time, which is that of the snapshot that the roll has written.
+    """
+    created_ms = append_ms
+    for name in (snapshot_file(base), PARTITION_METADATA):
+        with suppress(OSError):
+            created_ms = min((directory / name).stat().st_mtime_ns // 1_000_000, append_ms)
+            break
+    with suppress(OSError), (directory / log_file(base)).open("rb", buffering=0) as file:
+        return find_earliest_ms(file.fileno(), 0, created_ms, append_ms) or created_ms
+    return created_ms
+
+
+# --- Deletes segment files in two steps: rename to `.deleted` at once, and unlink after a delay. Readers keep their
+# descriptors, and one that has just resolved a name can still find the data. Unlinking may run in a thread.
+class DelayedFileDeleter:
+    def __init__(self, disk: Disk, clock: Clock) -> None:
+        self._disk = disk
+        self._clock = clock
+        self._waiting: deque[tuple[int, Path]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def throw(self, segments: Iterable[Segment], delay_ms: int) -> None:
+        """Rename the files of *segments*, oldest first, so that a crash leaves no hole: the journals of ext4, XFS and
+        btrfs preserve the order of renames within a directory. Raises OSError."""
+        due_ms = self._clock.monotonic_ms() + delay_ms
+        for segment in segments:
+            for path in segment.files():
+                self._mark(path, due_ms)
+            segment.handle.drop()
+
+    def throw_files(self, paths: Iterable[Path], delay_ms: int) -> None:
+        """Rename *paths* in order, skipping those that do not exist. Raises OSError."""
+        due_ms = self._clock.monotonic_ms() + delay_ms
+        for path in paths:
+            self._mark(path, due_ms)
+
+    def _mark(self, path: Path, due_ms: int) -> None:
+        marked = path.with_name(path.name + Mark.DELETED)
+        try:
+            self._disk.replace(path, marked)
+        except FileNotFoundError:
+            return  # not every segment has every file
+        self._waiting.append((due_ms, marked))
+
+    def empty(self, *, all_of_it: bool = False) -> int:
+        """Unlink the files whose delay has passed, and return their number."""
+        now_ms, count = self._clock.monotonic_ms(), 0
+        for _ in range(len(self._waiting)):
+            due_ms, path = self._waiting.popleft()
+            if due_ms > now_ms and not all_of_it:
+                self._waiting.append((due_ms, path))
+                continue
+            try:
+                self._disk.unlink(path)
+            except FileNotFoundError:
+                continue  # its partition was deleted meanwhile
+            count += 1
+        return count
+
+    def empty_except(self, in_use: Container[str]) -> int:
+        """Unlink all files now, except those that had a path in *in_use*. Return the size of these."""
+        kept_bytes = 0
+        for _ in range(len(self._waiting)):
+            due_ms, path = self._waiting.popleft()
+            with suppress(FileNotFoundError):  # its partition was deleted meanwhile
+                if str(path).removesuffix(Mark.DELETED) in in_use:
+                    self._waiting.append((due_ms, path))
+                    kept_bytes += path.stat().st_size
+                else:
+                    self._disk.unlink(path)
+        return kept_bytes

@@ -12,8 +12,7 @@ from struct import Struct
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
 from tierd.storage.format.batch_header import NO_TIMESTAMP
-from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
-from tierd.storage.format.time_index import ENTRY_BYTES as TIME_ENTRY_BYTES
+from tierd.storage.format.indexes import OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES
 lazy from tierd.storage.format.batch_walk import IndexedRun, IndexState
 
 _U32 = "I"

@@ -8,8 +8,7 @@ from pathlib import Path
 
 from crc32c import crc32c
 
-from tierd.base.disk import Disk, write_atomically
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 
 OUTCOMES_FILE = "tierd-fetched-outcomes"
 _ENTRY = struct.Struct(">qqbI")

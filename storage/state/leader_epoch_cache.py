@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.files import Disk, write_atomically
 from tierd.storage.errors import EpochRefused
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs, parse_epochs
 
 
 class LeaderEpochCache:

@@ -15,9 +15,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory

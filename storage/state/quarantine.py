@@ -4,17 +4,26 @@ truncates nothing that it has not copied here first."""
 import errno
 import os
 import threading
+from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
+from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
+from tierd.storage.fs.disk_failure import DirectoryHealth
+from tierd.storage.fs.disk_space import DiskReserve
+from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.fs.posix_disk import make_directory
+from tierd.storage.segment.index_cache import IndexCache
+from tierd.storage.segment.index_rebuild import RebuiltIndexes, RepairQueue
+from tierd.storage.segment.segment import Segment
+from tierd.storage.segment.segment_list import DelayedFileDeleter
 from tierd.storage.state.offset_gaps import GapFile
-from tierd.storage.state.txn_index_inventory import TxnIndexInventory
+from tierd.storage.state.segment_inventory import TxnIndexInventory
 
 TXN_INVENTORY_DIRECTORY = "txnindexes"
 """The name of the inventory directory, a sibling of the quarantine directory."""
@@ -133,3 +142,22 @@ def _unused_path(folder: Path, name: str) -> Path:
         target = folder / f"{name}.{number}"
         number += 1
     return target
+
+
+# --- The dependencies that all logs of one data directory share.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogContext:
+    disk: Disk
+    clock: Clock
+    fds: FdCache
+    indexes: IndexCache
+    repairs: RepairQueue
+    remake: Callable[[Segment, int], RebuiltIndexes]
+    """Rebuilds the indexes for the given number of bytes of a segment. Safe in any thread."""
+    reserve: DiskReserve
+    set_aside: Quarantine
+    trash: DelayedFileDeleter
+    persist_start: Callable[[TopicPartition, int], None]
+    """Durably checkpoints a partition's log start offset, unless the checkpoint already has it."""
+    health: DirectoryHealth | None = None
+    """None for logs that are only read."""

@@ -1,6 +1,6 @@
 from itertools import islice
 
-from tierd.base.backoff import Backoff
+from tierd.base.retry import Backoff
 
 
 def test_delay_doubles_up_to_the_maximum():

@@ -3,10 +3,9 @@
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.base.clock_guard import DOWNTIME_LIMIT_MS, MAX_WAIT_MS, ClockGuard
-from tierd.base.clock_record import load_clock_record, save_clock_record
+from tierd.base.clock_guard import DOWNTIME_LIMIT_MS, MAX_WAIT_MS, ClockGuard, load_clock_record, save_clock_record
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
-from tierd.status.clock import describe_clock_alarm, describe_clock_note
+from tierd.status.retention import describe_clock_alarm, describe_clock_note
 from tierd.storage.fs.posix_disk import PosixDisk
 
 YEAR_MS = 365 * DAY_MS

@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import gc
-from tierd.base.full_collections import FullCollectionPolicy
+from tierd.base.garbage_collection import FullCollectionPolicy
 
 class Clock:
     now_ms = 0

@@ -3,7 +3,7 @@
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.base.instant import Instant
+from tierd.base.clock import Instant
 
 
 @pytest.mark.parametrize(("step_ms", "expected_ms"), [(0, 100_000), (-30_000, 70_000), (30_000, 100_000)])

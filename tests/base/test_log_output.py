@@ -6,8 +6,15 @@ import sys
 import pytest
 
 from tierd.base import log_output
-from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError, UsageError
-from tierd.base.exit_codes import exit_code_for
+from tierd.base.errors import (
+    CorruptFile,
+    DiskFull,
+    RemoteUnavailable,
+    StartRefused,
+    TierdError,
+    UsageError,
+    exit_code_for,
+)
 
 
 def test_log_line_has_message_and_key_value_fields() -> None:

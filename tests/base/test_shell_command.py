@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.base.shell_command import ShellCommand, Variable
+from tierd.base.text import ShellCommand, Variable
 
 PRINT_WORDS = r"printf '%s\0'"
 

@@ -8,9 +8,9 @@ from http.client import HTTPConnection
 import pytest
 
 from tierd.base.clock import SystemClock
-from tierd.broker.network.tls.connection import TlsSocket
-from tierd.remote.http.connections import WatchdogMixin
-from tierd.remote.s3.http_connection import Connection, ConnectionPool
+from tierd.broker.network.tls import TlsSocket
+from tierd.remote.stores.http.watchdog import WatchdogMixin
+from tierd.remote.stores.s3.http_connection import Connection, ConnectionPool
 
 
 def connect():

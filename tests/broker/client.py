@@ -10,10 +10,9 @@ from typing import Any
 from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 
+from tierd.protocol.generic_codec import FieldSpec, _convert_element, _zero_value, field_specs
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.records import Record, iter_records
-from tierd.wire.generic_codec import _convert_element, _zero_value
-from tierd.wire.schema_decoder import FieldSpec, field_specs
 
 T0 = 1_700_000_000_000
 

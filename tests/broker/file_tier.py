@@ -8,9 +8,9 @@ from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.topic_changes import RevisedConfig
 from tierd.ipc.rpc import CallFailed
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.log.log import Log

@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.file_tier import FileTier
 from tierd.base.clock import Clock, SystemClock
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.broker.broker import Broker
 from tierd.broker.common.ports import BatchValidator, RemoteTier
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks

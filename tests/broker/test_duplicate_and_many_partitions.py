@@ -12,8 +12,8 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, running
 from tierd.broker.fetch import handler, partition_reader
 from tierd.broker.fetch.partition_reader import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
-from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import MAX_ROWS
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.fetch import MAX_ROWS
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 

@@ -16,7 +16,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
-from wire import fuzzing
+from protocol import fuzzing
 
 FRAMES_IN_CI: Final = 15_000
 FRAMES_BY_MAKE_FUZZ: Final = 1_000_000

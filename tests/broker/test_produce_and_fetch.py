@@ -7,7 +7,7 @@ import pytest
 from broker.client import T0, Client, batch, offsets_of
 from broker.running import RunningBroker
 from kit.harnesses.daemon_ops import until
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 

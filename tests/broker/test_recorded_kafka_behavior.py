@@ -14,7 +14,7 @@ from broker.file_tier import FileTier
 from broker.running import running
 from kit.checkers.kafka_responses import check
 from kit.golden import golden
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 DEVIATIONS = {
     "null records": ErrorCode.INVALID_RECORD,

@@ -15,10 +15,10 @@ from kio.index import load_response_schema
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
-from tierd.wire.api_versions import ApiKey, has_flexible_header
-from tierd.wire.errors import ErrorCode as E
-from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
-from wire.frames import Recorded, recorded
+from protocol.frames import Recorded, recorded
+from tierd.protocol.codes import ApiKey, has_flexible_header
+from tierd.protocol.codes import ErrorCode as E
+from tierd.protocol.generic_codec import DecodeCursor, field_specs, get_reader
 
 RESPONSES = {frame.name.removesuffix(".response"): frame for frame in recorded("response", served=False)}
 FIRST, LAST = (ApiKey.CREATE_TOPICS, ApiKey.CREATE_PARTITIONS), (ApiKey.DELETE_RECORDS, ApiKey.DELETE_TOPICS)

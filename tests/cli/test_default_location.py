@@ -9,9 +9,8 @@ from kit.builders.kafka_log_dirs import ImportHarness, write_partition
 from kit.harnesses.cli import tierd
 from tierd import open_archive
 from tierd.base.errors import UsageError
-from tierd.config import default_location
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import with_environment
+from tierd.config import command_line
+from tierd.config.command_line import CommandLineOptions, with_environment
 from tierd.config.load import load
 
 
@@ -20,7 +19,7 @@ def etc(tmp_path, monkeypatch):
     """The default file, which does not exist yet."""
     path = tmp_path / "etc" / "tierd.toml"
     path.parent.mkdir()
-    monkeypatch.setattr(default_location, "DEFAULT_CONFIG", path)
+    monkeypatch.setattr(command_line, "DEFAULT_CONFIG", path)
     monkeypatch.delenv("TIERD_CONFIG")
     monkeypatch.chdir(tmp_path)
     return path

@@ -7,7 +7,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from kit.marks import needs_root
-from tierd.cli.common.environment_file import MAX_BYTES, parse_environment_file, select_variables
+from tierd.cli.common.options import MAX_BYTES, parse_environment_file, select_variables
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from kit.marks import needs_root
 from kit.servers.daemon import running
 from tierd.cli.common import file_ownership
 from tierd.daemon import process_identity
-from tierd.remote.s3.credential_reloader import CredentialReloader
+from tierd.remote.stores.s3.credential_reloader import CredentialReloader
 
 USER = 4242
 pytestmark = needs_root
@@ -205,7 +205,7 @@ def test_new_disk_for_all_directories_is_given_to_the_user_of_the_unit(serve, tm
     disk, config = mount_new_disk(tmp_path / "disk"), tmp_path / "tierd.toml"
     config.write_text(f'data = "{disk}/data"\nremote.url = "s3://bucket/logs/"')
     (tmp_path / "tierd.service").write_text(f"ExecStart=/bin/tierd serve -c {config}\nUser={USER}\n")
-    monkeypatch.setattr("tierd.doctor.systemd_unit.UNIT_DIRECTORIES", (tmp_path,))
+    monkeypatch.setattr("tierd.checks.doctor.service.UNIT_DIRECTORIES", (tmp_path,))
     assert serve("-c", config, "--recover") == USER
     assert owners(disk / "data") == owners(disk / "data.tierd") == {(USER, USER)}
 

@@ -8,7 +8,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from kit.harnesses.command_tree import all_commands
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.cli.main import EXIT_CODES
 
 COMMANDS = {" ".join(("tierd", *path)): command for path, command in all_commands()}

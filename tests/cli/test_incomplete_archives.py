@@ -10,7 +10,7 @@ import pytest
 from kit.builders import legacy
 from kit.builders.kafka_log_dirs import ImportHarness, expected, v0, v2, write_partition, write_segment
 from kit.harnesses.cli import tierd
-from tierd.remote.file.store import FileStore
+from tierd.remote.stores.file.store import FileStore
 
 BOUNDS = [0, 10, 20, 30]
 

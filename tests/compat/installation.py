@@ -35,10 +35,10 @@ from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import ANONYMOUS, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
-from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.ids import Uuid
-from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.registry_state import new_identity
 from tierd.daemon.startup.power_failure import read_boot_id
+from tierd.reader.wal.tail import read_wal_tail
 
 RELEASES = Path(__file__).with_name("releases")
 WRITTEN_AT = Path("/tmp/tierd-release")

@@ -13,7 +13,7 @@ import click
 from tierd.cli.main import group
 from tierd.config.model import daemon_settings
 from tierd.config.topic_definitions import RULES
-from tierd.web.metrics import METRICS
+from tierd.daemon.http.metrics import METRICS
 
 PUBLIC_NAMES = Path(__file__).with_name("public_names.txt")
 

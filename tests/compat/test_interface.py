@@ -6,7 +6,7 @@ import pytest
 
 from compat import interface
 from compat.installation import OBSERVERS, unpack
-from tierd.config.removed_settings import REMOVED
+from tierd.config.topic_definitions import REMOVED
 
 REMOVED_METRICS = ("tierer_silent", "bucket_silent", "disk_pause", "oldest_uncopied")
 REMOVED_NAMES = (*REMOVED, *(f"tierd_{stem}_milliseconds" for stem in REMOVED_METRICS))

@@ -8,14 +8,14 @@ from compat.installation import GROUP, read_records
 from kit.clients.traffic import committed_confluent
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import topics
-from tierd.archive.catalog.catalog import Catalog
 from tierd.broker.partitions.registry import Registry
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.config.safety import Protection
-from tierd.daemon.protection import find_protection
-from tierd.tiering.metadata.archived_protection import read_protection
-from tierd.tiering.sweep.wal_versions import load_wal_purge
+from tierd.config.validation import Protection
+from tierd.reader.catalog.catalog import Catalog
+from tierd.recovery.protection import find_protection
+from tierd.tiering.snapshots.kafka_series import read_protection
+from tierd.tiering.sweep.old_versions import load_wal_purge
 
 pytestmark = [pytest.mark.e2e, pytest.mark.outer_releases, pytest.mark.parametrize("mode", ["promotion"])]
 

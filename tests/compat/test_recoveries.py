@@ -18,9 +18,8 @@ from compat.installation import (
 from e2e.disks import connect
 from kit.clients import transactions
 from kit.harnesses.daemon_ops import until
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.format.batch_header import parse_header
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.e2e, pytest.mark.outer_releases]
 

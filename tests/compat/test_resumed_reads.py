@@ -8,7 +8,7 @@ from compat.installation import EXPORT_MOVED, REPLAY_HISTORY, REPLAY_LIVE, REPLA
 from kit.clients import transactions
 from kit.harnesses.bucket import in_folder
 from kit.servers.daemon import running
-from tierd.remote.metadata.node_reports import read_node
+from tierd.remote.format.node_reports import read_node
 
 pytestmark = [pytest.mark.e2e, pytest.mark.outer_releases]
 

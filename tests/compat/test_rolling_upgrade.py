@@ -10,8 +10,8 @@ from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers import daemon, kafka_cluster
 from kit.servers.watch_daemon import WatchDaemon
 from kit.servers.watch_fleet import BROKERS, TIERDS
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
-from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
+from tierd.remote.format.group_offsets import parse_kafka_groups
+from tierd.remote.format.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.object_keys import KafkaSeries
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]

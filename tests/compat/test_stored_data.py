@@ -13,8 +13,8 @@ from kit.clients import transactions
 from kit.harnesses.daemon_ops import topics, until
 from kit.servers import kafka
 from kit.servers.daemon import ANONYMOUS, running
-from tierd.archive.inventory.scan_depth import ScanDepth
-from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.query.archive_reader import ArchiveReader
+from tierd.reader.inventory.partition_scanner import ScanDepth
 
 pytestmark = pytest.mark.e2e
 

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.cli.common.environment_file import select_variables
-from tierd.config.azure import read_account_url
+from tierd.cli.common.options import select_variables
+from tierd.config.bucket import read_account_url
 from tierd.config.model import RemoteSettings
 from tierd.daemon.remote_binding import StoredRemote
 

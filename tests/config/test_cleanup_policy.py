@@ -3,8 +3,7 @@ import re
 import pytest
 
 from kit.paths import REPOSITORY, list_sources
-from tierd.config.cleanup_policy import CleanupPolicy
-from tierd.config.source_policy import SourcePolicy
+from tierd.config.cleanup_policy import CleanupPolicy, SourcePolicy
 
 FOREVER = {"retention.ms": str(2**63 - 1)}
 

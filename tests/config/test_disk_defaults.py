@@ -6,7 +6,7 @@ import pytest
 
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.config.reload import apply_live_settings
+from tierd.config.serving import apply_live_settings
 from tierd.config.topic_settings import MIB
 
 BUCKET = "remote.url=file:/bucket"

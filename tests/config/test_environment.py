@@ -7,10 +7,10 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.environment import variable_name
 from tierd.config.load import load_report
-from tierd.config.setting_names import FIELDS
+from tierd.config.toml_file import variable_name
 from tierd.config.topic_definitions import BY_NAME
+from tierd.config.unknown_names import FIELDS
 
 
 def report(variables: dict[str, str], **options):

@@ -6,10 +6,10 @@ import pytest
 
 from tierd.cli.commands.serve import _reload_settings
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.mode_scope import _DAEMON_SETTINGS
+from tierd.config.mode_defaults import _DAEMON_SETTINGS
 from tierd.config.serving import load_for_serving
-from tierd.config.setting_names import FIELDS
 from tierd.config.topic_names import find_unmatched
+from tierd.config.unknown_names import FIELDS
 
 MODES = {
     "own": {"data": (Path("/d"),)},

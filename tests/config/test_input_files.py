@@ -13,7 +13,7 @@ import pytest
 from kit.builders.certificates import CertificateAuthority
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
-from tierd.broker.network.tls.certificates import make_context
+from tierd.broker.network.tls import make_context
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.listeners import Tls
 from tierd.config.load import load, load_report

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load, load_report
 from tierd.config.location_types import Address, Addresses, HostPort
-from tierd.config.summary import find_warnings
-from tierd.remote.store_factory import parse_location
+from tierd.config.serving import find_warnings
+from tierd.remote.stores.factory import parse_location
 
 
 @pytest.fixture

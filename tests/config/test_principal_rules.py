@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.principal_rules import map_principal, parse_rules
+from tierd.config.listeners import map_principal, parse_rules
 
 DN = "CN=Duke,OU=ServiceUsers,O=Org,C=US"
 

@@ -7,7 +7,7 @@ import pytest
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings, daemon_settings
-from tierd.config.reload import LIVE, apply_live_settings, find_changes, is_live
+from tierd.config.serving import LIVE, apply_live_settings, find_changes, is_live
 
 
 def settings(tmp_path: Path, text: str = "") -> Settings:

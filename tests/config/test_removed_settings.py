@@ -7,8 +7,8 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.removed_settings import REMOVED
 from tierd.config.serving import load_for_serving
+from tierd.config.topic_definitions import REMOVED
 
 REASON = "this setting was removed: delete it"
 

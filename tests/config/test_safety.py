@@ -7,7 +7,7 @@ import pytest
 from kit.harnesses.cli import tierd
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.config.safety import Protection, find_refused_listeners
+from tierd.config.validation import Protection, find_refused_listeners
 from tierd.kafka_client.client_properties import has_login
 
 SASL = "listeners.IN.address=:9093 listeners.IN.security.protocol=SASL_PLAINTEXT"

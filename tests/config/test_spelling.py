@@ -11,14 +11,12 @@ from hypothesis import strategies as st
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.config.location_types import Address
-from tierd.config.model import daemon_settings
-from tierd.config.spelling import parse_bool, parse_list
-from tierd.config.summary import find_warnings
+from tierd.config.model import daemon_settings, parse_window
+from tierd.config.serving import find_warnings
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_definitions import BY_NAME
-from tierd.config.units import parse_byte_rate, parse_bytes, parse_integer, parse_ms
+from tierd.config.units import parse_bool, parse_byte_rate, parse_bytes, parse_integer, parse_list, parse_ms
 from tierd.config.urls import parse_bucket_url, parse_endpoint_url
-from tierd.config.verify_schedule import parse_window
 
 KINDS = {field.setting.path: field.setting.kind for field in daemon_settings()} | {
     name: rule.kind for name, rule in BY_NAME.items()

@@ -7,7 +7,7 @@ import pytest
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import Settings
-from tierd.config.summary import explain, explain_adopted, find_warnings
+from tierd.config.serving import explain, explain_adopted, find_warnings
 
 
 def summary(*sets: str, remote: str | None = "file:/archive") -> list[str]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.reload import Change
+from tierd.config.serving import Change
 from tierd.config.topic_changes import find_risks, shortens_local_retention
 from tierd.config.topic_precedence import TopicDefaults
 

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.kafka_names import EQUIVALENTS
 from tierd.config.load import load_report
-from tierd.config.setting_names import FIELDS
 from tierd.config.topic_definitions import BY_NAME
+from tierd.config.unknown_names import EQUIVALENTS, FIELDS
 
 KAFKA_NAMES = (Path(__file__).parent / "kafka_broker_settings.txt").read_text().splitlines()[1:]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.unmatched_patterns import describe_unmatched
+from tierd.config.source_cluster import describe_unmatched
 
 TOPICS = ("pii-users", "pii-cards", "orders", "app.log", "__consumer_offsets")
 AS_REGEX = "matches no topic; as a regular expression it would match"

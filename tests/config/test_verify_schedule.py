@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.verify_schedule import DayWindow, Window
+from tierd.config.model import DayWindow, Window
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -9,10 +9,10 @@ from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
 from tierd.config.model import WATCH, Settings
-from tierd.config.summary import explain, find_warnings
+from tierd.config.serving import explain, find_warnings
+from tierd.config.source_cluster import Watch
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.config.watch import Watch
-from tierd.tiering.model.watch_options import watch_options
+from tierd.tiering.interface.options import watch_options
 
 SERVER = """
 process.roles=broker

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from kit.builders.kafka_config import parse_kafka_config
-from tierd.config import broker_ports
+from tierd.config import broker_defaults
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
@@ -14,7 +14,7 @@ from tierd.config.location_types import HostPort
 @pytest.fixture
 def load_watch(tmp_path, monkeypatch):
     (tmp_path / "hosts").write_text("127.0.0.1 localhost Alias # other\n127.0.1.1 other\n")
-    monkeypatch.setattr(broker_ports, "_HOSTS_FILE", tmp_path / "hosts")
+    monkeypatch.setattr(broker_defaults, "_HOSTS_FILE", tmp_path / "hosts")
 
     def load_watch(properties, *sets, broker_id="broker.id=1", **options):
         path = tmp_path / "server.properties"

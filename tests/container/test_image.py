@@ -69,7 +69,9 @@ def check_contents(pod):
 def check_orphans_are_reaped(init_pid):
     """Kill the tierer while it has a child, which reads Kafka's group offsets."""
     (broker,) = list_children(init_pid)
-    tierer = next(pid for pid in list_children(broker) if b"tierd.tierer" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    tierer = next(
+        pid for pid in list_children(broker) if b"tierd.daemon.tierer" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    )
     (orphan,) = until("the tierer has a child", lambda: list_children(tierer) or None)
     os.kill(tierer, signal.SIGKILL)
     until("the orphan is reaped", lambda: not Path(f"/proc/{orphan}").exists())

@@ -18,7 +18,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.paths import REPOSITORY
 from kit.servers.daemon import StartupFailed, running
-from tierd.base.grace_period import GRACE_MS
+from tierd.base.retry import GRACE_MS
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.serving import load_for_serving
 from tierd.native import DISABLING_VARIABLE

@@ -11,11 +11,11 @@ from kit.fakes.memory_store import MemoryStore
 from kit.servers import azurite, ceph, seaweedfs
 from kit.servers.minio import S3Server
 from tierd.base.clock import SystemClock
-from tierd.remote.file.store import FileStore
-from tierd.remote.s3.capabilities import S3Features
-from tierd.remote.s3.capability_probe import probe
-from tierd.remote.s3.store import S3Store
 from tierd.remote.store import ObjectStore
+from tierd.remote.stores.file.store import FileStore
+from tierd.remote.stores.s3.capabilities import S3Features
+from tierd.remote.stores.s3.capability_probe import probe
+from tierd.remote.stores.s3.store import S3Store
 from tierd.storage.fs.posix_disk import PosixDisk
 
 _NUMBER = itertools.count(1)
@@ -55,7 +55,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     elif request.param == "azurite":
         server = request.getfixturevalue("azurite_server")
         monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", server.connection_string)
-        monkeypatch.setattr("tierd.remote.azure.store._PAGE_ENTRIES", 50)
+        monkeypatch.setattr("tierd.remote.stores.azure.store._PAGE_ENTRIES", 50)
         backend = azurite.open_container(server.create_container())
     else:
         server = request.getfixturevalue("moto_endpoint" if request.param == "moto" else f"{request.param}_server")

@@ -11,11 +11,11 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused
-from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.capability_probe import ProbeReport, probe
-from tierd.remote.s3.client import S3Options
-from tierd.remote.s3.store import S3Store
 from tierd.remote.store import ObjectStore
+from tierd.remote.stores.http.retry import RetryPolicy
+from tierd.remote.stores.s3.capability_probe import ProbeReport, probe
+from tierd.remote.stores.s3.client import S3Options
+from tierd.remote.stores.s3.store import S3Store
 
 MISSING = {
     "azurite": {"checksum_stored", "part_checksums"},

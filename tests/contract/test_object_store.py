@@ -11,12 +11,12 @@ import pytest
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote import crc, object_limits
-from tierd.remote.azure.store import AzureStore
+from tierd.remote import crc, object_keys
 from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
-from tierd.remote.s3.store import S3Store
 from tierd.remote.store import PIECE_BYTES, FileRange, ObjectInfo, ObjectStore
+from tierd.remote.stores.azure.store import AzureStore
+from tierd.remote.stores.s3.store import S3Store
 
 PART = 5 * 1024 * 1024
 RACERS = 8
@@ -56,7 +56,7 @@ def pages_of_50(params: dict[str, Any], **_: object) -> dict[str, Any]:
 
 class TestObjectStore:
     def test_metadata_beyond_its_limit_is_refused(self, store: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(object_limits, "MAX_DOCUMENT_BYTES", 4)
+        monkeypatch.setattr(object_keys, "MAX_DOCUMENT_BYTES", 4)
         put(store, "p/tierd/large.json", b"12345")
         put(store, "p/tierd/small.json", b"1234")
         for read in (store.get, store.get_with_info):

@@ -13,10 +13,10 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses import bucket
 from kit.harnesses.power_cut_machine import HANG_S, Machine, MachineRun, hang_up
 from tierd.base.ids import Uuid
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.log.log import Log
-from tierd.storage.recovery.journal_replay import read_journal
-from tierd.wire.errors import ErrorCode
+from tierd.storage.logdir.commit_journal import read_journal
 
 SMALL = {"internal.segment.bytes": "4000", "index.interval.bytes": "500", "file.delete.delay.ms": "1000"}
 KEPT, SHORT = "kept", "short"

@@ -10,16 +10,16 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.instrumented_store import instrument_store
 from kit.fakes.local_tier import view_of
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, no_report, run_identity
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import SystemClock
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.cli.main import run
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.store_factory import Bucket, open_store
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.segment.keyring import load_key_ring
+from tierd.remote.stores.factory import Bucket, open_store
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 Operation = Callable[[TiererHarness, PartitionView], Awaitable[None]]
 
@@ -97,7 +97,7 @@ class TiererRun:
 
 def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:
     """Run `tierd restore` in the child process that is killed."""
-    from tierd.daemon.offline.restore import writer  # the other operations do not need this slow import
+    from tierd.recovery.restore import writer  # the other operations do not need this slow import
 
     vars(writer)["PosixDisk"] = lambda: disk
     count()

@@ -18,19 +18,17 @@ from kit.builders.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.seeds import seeds
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.maintenance import group_commit
-from tierd.broker.maintenance.group_commit import GroupCommitter
-from tierd.broker.maintenance.log_flusher import LogFlusher
+from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.storage.log.log import Log
 from tierd.storage.logdir import commit_journal
-from tierd.storage.logdir.commit_journal import CommitJournal
+from tierd.storage.logdir.commit_journal import CommitJournal, read_journal
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.recovery.journal_replay import read_journal
 
 pytestmark = pytest.mark.slow
 

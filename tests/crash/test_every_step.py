@@ -27,7 +27,7 @@ from kit.harnesses.restore import files
 from kit.servers.archive_daemon import aiven_bucket
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY, RESTORE
-from tierd.remote.metadata.heads import list_heads, read_head
+from tierd.remote.format.heads import list_heads, read_head
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_partition_metadata
 

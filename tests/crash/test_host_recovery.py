@@ -11,9 +11,9 @@ from kit.harnesses import bucket, daemon_ops
 from kit.harnesses.power_cut_machine import Machine, MachineRun
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY
-from tierd.remote.metadata.group_offset_files import parse_groups
-from tierd.remote.metadata.topic_files import list_topic_keys
-from tierd.tiering.metadata.group_and_acl_backups import read_groups_backup
+from tierd.remote.format.group_offsets import parse_groups
+from tierd.remote.format.topic_files import list_topic_keys
+from tierd.tiering.snapshots.backups import read_groups_backup
 
 pytestmark = pytest.mark.e2e
 

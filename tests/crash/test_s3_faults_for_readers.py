@@ -18,7 +18,7 @@ from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import ANONYMOUS, Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
 from kit.workloads import cluster_workload
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.cli.main import run
 
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.s3]

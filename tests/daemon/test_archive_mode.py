@@ -12,14 +12,13 @@ from broker.client import Client, batch
 from kit.golden import golden
 from kit.harnesses.daemon_ops import until
 from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetch_until, fetched, local, serving, tree
-from tierd.broker.common.acl_operations import operation_bits
+from tierd.broker.security.acl_binding import operation_bits
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.daemon.offline.status import offline_status
+from tierd.protocol.codes import ErrorCode, Operation
 from tierd.storage.format.batch import iter_batches
-from tierd.storage.format.txn_index import parse_txn_index
-from tierd.wire.acl_codes import Operation
-from tierd.wire.errors import ErrorCode
+from tierd.storage.format.indexes import parse_txn_index
 
 PLAIN_END, TXN_END = 240, 216
 REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED

@@ -24,14 +24,14 @@ from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.daemon.offline.status import offline_status
 from tierd.daemon.startup.assembly import LocalStorage
+from tierd.protocol.codes import ErrorCode
 from tierd.remote import crc
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.heads import Gap, Head, update_head
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.claims import Archive, create_archive
+from tierd.remote.format.heads import Gap, Head, update_head
+from tierd.remote.format.segment.manifest import parse_manifest
+from tierd.remote.format.topic_files import TopicFile, put_topic
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import iter_batches
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,8 @@ import pytest
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
 from tierd.broker.common.audit_log import Auditor
-from tierd.daemon.commands.auditing import with_auditing
-from tierd.daemon.commands.table import create_handlers
-from tierd.web.control_socket import Response
+from tierd.daemon.control.table import create_handlers, with_auditing
+from tierd.daemon.control_socket import Response
 
 
 def run_audited(name, result, **request):

@@ -3,17 +3,17 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
-from tierd.daemon.commands import copy
-from tierd.remote.status.failures import Failure, Operation
-from tierd.tierer.waiting import WaitAborted
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult
+from tierd.daemon.control import table
+from tierd.daemon.tierer.client import WaitAborted
+from tierd.remote.format.failures import Failure, Operation
+from tierd.tiering.interface.command_results import CommandOutcome, CommandResult
 
 LOST = Failure(operation=Operation.ARCHIVE, error="lost", topic="t", partition=0)
 RESOLVED = Failure(operation=Operation.KAFKA_METADATA, error="resolved")
 
 
 def run_copy(monkeypatch, result, current_failures):
-    monkeypatch.setattr(copy, "unarchived_partitions", lambda _: ())
+    monkeypatch.setattr(table, "unarchived_partitions", lambda _: ())
     tierer = AsyncMock()
     tierer.heartbeat.unresponsive_reason = tierer.heartbeat.health.outage = None
     tierer.query.return_value = (0, 0)
@@ -21,7 +21,7 @@ def run_copy(monkeypatch, result, current_failures):
     tierer.call_while_responsive.side_effect = [current_failures]
     context = Mock(broker=AsyncMock(wal=None), mode=Mock(accepts_writes=False), require_tierer=lambda: tierer)
     context.broker.components.exports = ()
-    return asyncio.run(copy.CopyHandler(context, None).handle({"wait": True}, print))
+    return asyncio.run(table.CopyHandler(context, None).handle({"wait": True}, print))
 
 
 def test_failures_that_explain_the_outcome_are_listed_once(monkeypatch):

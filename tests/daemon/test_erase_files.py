@@ -7,10 +7,10 @@ import pytest
 from broker.client import batch
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.daemon.erase.local_files import erase_state_files, find_unserved_directories
-from tierd.daemon.erase_journal import EraseJournal
+from tierd.daemon.erase.journal import EraseJournal
+from tierd.daemon.erase.local_logs import erase_state_files, find_unserved_directories
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.erasure import EraseTarget, Erasure
+from tierd.tiering.erase.plan import EraseTarget, Erasure
 
 
 def quarantine(state, name, raw, *, folder="t-0", mtime_s=0):

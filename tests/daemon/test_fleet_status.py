@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.daemon.status.fleet import build_fleet_status
-from tierd.remote.metadata.node_reports import NodeReport
-from tierd.tierer.messages import Fleet
+from tierd.daemon.status.queries import build_fleet_status
+from tierd.daemon.tierer.messages import Fleet
+from tierd.remote.format.node_reports import NodeReport
 
 CLOCK = FakeClock()
 OWN = NodeReport(

@@ -17,7 +17,6 @@ from kit.builders.certificates import CertificateAuthority
 from kit.builders.status_documents import status_document
 from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
-from tierd.archive.verify.last_failure import VerifyFailure, record_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable
 from tierd.broker.monitoring.problems import list_problems
@@ -25,20 +24,19 @@ from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
+from tierd.daemon.http.metrics import Health, HealthState
 from tierd.daemon.status.health_monitor import HealthMonitor
-from tierd.remote.status.failures import Operation
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.status.outage import Outage
+from tierd.daemon.tierer import messages
+from tierd.daemon.tierer.client import Heartbeat, HeartbeatTimeouts, TiererCounters
+from tierd.reader.verify.last_result import VerifyFailure, record_failure
+from tierd.remote.format.failures import Operation
+from tierd.remote.format.views import Claim, ClaimState
+from tierd.status.problems import Outage
 from tierd.status.summary import summarize
 from tierd.storage.fs import ballast
-from tierd.storage.fs.disk_reserve import WriteRefusal
-from tierd.storage.fs.disk_space import DiskSpace
+from tierd.storage.fs.disk_space import DiskSpace, WriteRefusal
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tierer import messages
-from tierd.tierer.counters import TiererCounters
-from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
-from tierd.watch.model.pin_space import PinSpace
-from tierd.web.health import Health, HealthState
+from tierd.watch.model.replicas import PinSpace
 
 
 @pytest.fixture

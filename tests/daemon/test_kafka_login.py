@@ -9,7 +9,7 @@ from kit.builders.certificates import CertificateAuthority
 from kit.builders.client_files import java_password
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
-from tierd.base.grace_period import GRACE_MS
+from tierd.base.retry import GRACE_MS
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.daemon import kafka_login

@@ -4,8 +4,6 @@ from contextlib import closing
 
 import pytest
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID as ARCHIVE
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
@@ -14,6 +12,8 @@ from tierd.config.load import load
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon import registry_state
 from tierd.daemon.remote_binding import check_remote, record_remote, with_stored_remote
+from tierd.reader.catalog.catalog import ARCHIVE_ID as ARCHIVE
+from tierd.reader.catalog.catalog import HELD_EPOCH, Catalog
 
 URL, TYPO = "s3://archive/k/", "s3://archve/k/"
 ARCHIVE_ID = Uuid(b"0123456789abcdef")

@@ -6,7 +6,7 @@ from tierd.base.ids import NO_ID
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.daemon.startup.repair_reports import report_repairs
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.interface.repairs import Repair, RepairKind
 
 
 def test_discarded_log_names_the_offset_from_which_groups_may_skip_records(tmp_path, caplog):

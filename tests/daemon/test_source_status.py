@@ -9,25 +9,22 @@ from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
-from tierd.base.grace_period import GRACE_MS
+from tierd.base.retry import GRACE_MS
 from tierd.broker.monitoring.problems import collect_stored_offsets
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
-from tierd.daemon.commands.context import CommandContext
-from tierd.daemon.commands.copy import CopyHandler
-from tierd.daemon.commands.why import WhyHandler
-from tierd.daemon.mirroring import Mirroring
+from tierd.daemon.control.context import CommandContext
+from tierd.daemon.control.explanations import WhyHandler
+from tierd.daemon.control.table import CopyHandler
+from tierd.daemon.http.page import View, render_page
+from tierd.daemon.mirroring import Mirroring, describe_source
+from tierd.daemon.status.document import SnapshotSource
 from tierd.daemon.status.health_monitor import HealthMonitor
-from tierd.daemon.status.page import SnapshotSource
-from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
-from tierd.status.source_expiry import SourceRetention
+from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress, SourceRetention
 from tierd.status.stored_problems import find_stored_problems
-from tierd.storage.fs.disk_reserve import WriteRefusal
-from tierd.tierer.mirror_reporter import describe_source
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult
-from tierd.web.page.render import render_page
-from tierd.web.page.view import View
+from tierd.storage.fs.disk_space import WriteRefusal
+from tierd.tiering.interface.command_results import CommandOutcome, CommandResult
 
 HOUR_MS = 3_600_000
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.daemon.split_group_warning import SplitGroupWarning
+from tierd.daemon.run import SplitGroupWarning
 
 
 def test_each_group_is_logged_once_when_there_are_several_nodes(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from tierd.base.clock import SystemClock
-from tierd.daemon.stall_detector import EventLoopStallDetector
+from tierd.daemon.run import EventLoopStallDetector
 
 TIMEOUT_S = 60
 STALLED, RESUMED, NOT_SCHEDULED = (
@@ -35,7 +35,7 @@ class LogEvents(logging.Handler):
 
 @pytest.fixture
 def logged() -> Iterator[LogEvents]:
-    handler, logger = LogEvents(), logging.getLogger("tierd.daemon.stall_detector")
+    handler, logger = LogEvents(), logging.getLogger("tierd.daemon.run")
     logger.addHandler(handler)
     yield handler
     logger.removeHandler(handler)

@@ -12,13 +12,11 @@ from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.broker.monitoring import status
-from tierd.daemon.status.page import SnapshotSource
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
-from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
-from tierd.web.page.render import render_page
-from tierd.web.page.view import View
+from tierd.daemon.http.page import View, render_page
+from tierd.daemon.status.document import SnapshotSource
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import Heartbeat, HeartbeatTimeouts, TiererClient
+from tierd.remote.format.views import Claim, ClaimState
 
 
 @pytest.fixture

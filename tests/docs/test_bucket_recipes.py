@@ -28,7 +28,7 @@ from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.seaweedfs import options
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.cli.common.control_client import send_request
-from tierd.remote.s3.client import make_client
+from tierd.remote.stores.s3.client import make_client
 
 pytestmark = [pytest.mark.s3, pytest.mark.e2e]
 FULL = pytest.mark.full

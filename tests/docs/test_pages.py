@@ -9,7 +9,7 @@ import pytest
 
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.web.metrics import METRICS
+from tierd.daemon.http.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [

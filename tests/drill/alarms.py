@@ -8,7 +8,7 @@ _HOST_ALERTS = "TierdDiskLow|TierdDiskFilling"
 """Other tests share the disk."""
 _MAX_PENDING_EVALUATIONS = 6
 """Half a minute, which is less than any alert's delay. On a busy machine, a single scrape can fail."""
-_EXPECTED_WARNING = "tiering.core.unverified_recorder"
+_EXPECTED_WARNING = "tiering.context.tierer_context"
 """The last seconds of a topic that is deleted under load cannot be verified."""
 
 

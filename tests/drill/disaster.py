@@ -21,9 +21,9 @@ from kit.servers.daemon import WITHOUT_WAL
 from kit.servers.kafka_cluster import Cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
-from tierd.archive.inventory.recovery_reader import include_wal
-from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.reader.inventory.recovery_point import include_wal
+from tierd.remote.format.group_offsets import read_kafka_group_offsets
+from tierd.remote.format.node_reports import read_nodes
 
 _MIN_PAYMENTS = 300
 _CUT_MARGIN_MS = 3000

@@ -19,7 +19,7 @@ from kit.harnesses.daemon_ops import until
 from kit.servers.archive_daemon import ArchiveDaemon, tree
 from kit.servers.daemon import running
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.heads import read_head
+from tierd.remote.format.heads import read_head
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

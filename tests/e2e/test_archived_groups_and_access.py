@@ -21,8 +21,8 @@ from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import watching
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.cluster_requests import ClusterRequests, try_request
-from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.tools.restore.archived_access import read_archived_access
+from tierd.recovery.restore.archived_metadata import read_archived_access
+from tierd.remote.format.kafka_snapshots import ReadState
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 

@@ -22,7 +22,7 @@ from kit.paths import REPOSITORY
 from kit.ports import free_ports
 from kit.servers.daemon import Daemon, running
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.format.topic_files import read_topic
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(shutil.which("sqlite3") is None, reason="needs sqlite3")]
 

@@ -14,9 +14,9 @@ from kit.harnesses import cli, daemon_ops
 from kit.harnesses.bucket import BucketFixture, in_folder
 from kit.servers.archive_daemon import fetched, serving
 from kit.servers.daemon import WITHOUT_WAL, Daemon, running
+from tierd.protocol.codes import ErrorCode
 from tierd.status.problems import ProblemKind
 from tierd.storage.format.batch import iter_batches
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -16,7 +16,7 @@ from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.harnesses.daemon_ops import alter, copy, expect_startup_refused, state_dir_of, until, wait_reason
 from kit.servers.daemon import Daemon, run_tierd
 from kit.workloads import transaction_ledger as ledger
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

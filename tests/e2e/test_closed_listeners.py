@@ -13,9 +13,9 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.ports import free_ports
 from kit.servers.daemon import Daemon, running
-from tierd.remote.metadata.kafka_access import parse_kafka_access
+from tierd.remote.format.kafka_snapshots import parse_kafka_access
 from tierd.remote.object_keys import KafkaSeries
-from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
+from tierd.tiering.snapshots.kafka_series import read_newest_snapshot
 
 pytestmark = pytest.mark.e2e
 

@@ -25,8 +25,8 @@ from kit.servers.kafka import START_S, Kafka
 from kit.servers.kafka_cluster import Cluster
 from kit.workloads.disaster_clients import new_producer, write
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.node_reports import put_node, read_node
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.node_reports import put_node, read_node
+from tierd.remote.stores.factory import Bucket
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]
 

@@ -14,7 +14,7 @@ import pytest
 
 from broker.client import Client, batch, request_frame
 from kit.servers.daemon import Daemon, running
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -18,9 +18,9 @@ from kit.harnesses.daemon_ops import create, until
 from kit.servers import kafka
 from kit.servers.watch_daemon import WatchDaemon
 from kit.workloads.disaster_clients import WAIT_S, new_consumer, new_producer
-from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
-from tierd.remote.metadata.kafka_snapshots import list_snapshots
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.format.group_offsets import read_kafka_group_offsets
+from tierd.remote.format.kafka_snapshots import list_snapshots
+from tierd.remote.format.node_reports import read_nodes
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records

@@ -12,7 +12,7 @@ from kit.clients import kafka_tools, traffic
 from kit.fault_injection import mounts
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import StartupFailed
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -10,7 +10,7 @@ from kit.harnesses import bucket, daemon_ops
 from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from tierd.remote.crc import crc32c
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.metadata_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 
 pytestmark = pytest.mark.e2e

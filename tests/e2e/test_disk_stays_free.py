@@ -9,7 +9,7 @@ from e2e.disks import connect, read_all, sets, tierd
 from kit.fault_injection import mounts
 from kit.harnesses.daemon_ops import until
 from tierd.config.topic_settings import MIB
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -13,7 +13,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.command_tree import commands_with_option
 from kit.servers.daemon import running
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.config.state_files import USAGE
 
 pytestmark = pytest.mark.e2e

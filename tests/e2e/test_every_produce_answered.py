@@ -12,9 +12,8 @@ from broker.client import Client, batch
 from e2e.disks import connect
 from kit.clients.transactions import SMALL
 from kit.servers.daemon import Daemon, running
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

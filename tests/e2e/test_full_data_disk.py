@@ -10,7 +10,7 @@ from broker.client import Client, batch
 from e2e.disks import connect, directories, read_all, sets, tierd
 from kit.fault_injection import mounts
 from tierd.config.topic_settings import MIB
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -12,7 +12,7 @@ from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon, StartupFailed
 from tierd.config.state_files import BALLAST, CATALOG, REGISTRY
 from tierd.config.topic_settings import MIB
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

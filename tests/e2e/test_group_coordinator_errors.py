@@ -12,9 +12,9 @@ from kit.servers.daemon import Daemon
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.group_offset_client import GroupOffsetClient
-from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
-from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.target_groups import TargetGroups
+from tierd.recovery.replay.target_cluster import TargetCluster
+from tierd.recovery.replay.target_groups import TargetGroups
+from tierd.tiering.snapshots.metadata_client import MetadataClient, Unreadable
 
 pytestmark = pytest.mark.e2e
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
 FAILING_DAEMON = """
 import runpy
 import tierd.broker.groups.offset_handlers as handlers
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 fetch, once = handlers.OffsetHandlers._fetch_group, {"moved": ErrorCode.NOT_COORDINATOR}
 

@@ -13,9 +13,9 @@ from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from kit.servers.archive_daemon import aiven_bucket
 from kit.servers.tiered_kafka import compile_plugin
+from tierd.recovery.handover import TOPIC
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_partition_metadata
-from tierd.tools.handover.remote_log_metadata import TOPIC
 
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(300)]
 

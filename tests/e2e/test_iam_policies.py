@@ -13,7 +13,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor, documented_policy
 from kit.servers.daemon import UNCOMPRESSED, running
 from kit.servers.seaweedfs import options
-from tierd.remote.s3.client import make_client
+from tierd.remote.stores.s3.client import make_client
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

@@ -22,8 +22,7 @@ from kit.servers.watch_daemon import watching
 from tierd.base.errors import TierdError
 from tierd.kafka_client.admin import create_admin
 from tierd.kafka_client.batch_client import BatchClient
-from tierd.kafka_client.client_properties import load_connection_properties
-from tierd.kafka_client.replay_properties import load_properties
+from tierd.kafka_client.client_properties import load_connection_properties, load_properties
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e]
 APPLICATION = """

@@ -15,7 +15,7 @@ from kit.harnesses.replay import SourceTopic, Target, contents
 from kit.servers import secured_daemon
 from kit.servers.secured_daemon import PASSWORD, USER
 from tierd.base.clock import SystemClock
-from tierd.kafka_client import msk_iam
+from tierd.kafka_client import tokens
 from tierd.kafka_client.admin import ClusterUnavailable, create_admin
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.client_properties import load_connection_properties
@@ -204,7 +204,7 @@ def test_offset_reader_reports_missing_credentials(load):
 
 @pytest.mark.full
 def test_idle_librdkafka_connection_reauthenticates_with_new_credentials(load, secured, monkeypatch, tmp_path):
-    monkeypatch.setattr(msk_iam, "_USED_FOR_S", 2)
+    monkeypatch.setattr(tokens, "_USED_FOR_S", 2)
     with closing(create_admin(load("IAM"), WAIT_S)) as admin:
         before = admin.fetch_metadata()
         client_files.use_aws_profile(monkeypatch, tmp_path, "LIBRDKAFKA")
@@ -213,7 +213,7 @@ def test_idle_librdkafka_connection_reauthenticates_with_new_credentials(load, s
 
 
 def test_next_session_uses_new_credentials_without_a_failed_request(load, secured, monkeypatch, tmp_path):
-    monkeypatch.setattr(msk_iam, "_USED_FOR_S", 2)
+    monkeypatch.setattr(tokens, "_USED_FOR_S", 2)
     with asyncio.Runner() as runner, closing(BatchClient(load("IAM"))) as client:
 
         def uses_new_key():

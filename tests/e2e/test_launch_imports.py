@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 LOG_IMPORTS = {"PYTHONPROFILEIMPORTTIME": "1"}
 UNUSED_LIBRARIES = {"aiohttp", "azure", "cryptography", "jwt", "prometheus_client", "pyarrow", "rich"}
 SERVER_CODE = {"asyncio", "confluent_kafka", "kio", "tierd.broker", "tierd.tiering"}
-BUCKET_CODE = {"botocore", "tierd.archive", "tierd.remote.segment.manifest"}
+BUCKET_CODE = {"botocore", "tierd.reader", "tierd.remote.format.segment.manifest"}
 
 
 def list_imports(stderr: str) -> set[str]:
@@ -45,7 +45,7 @@ def test_mirror_and_commands_import_only_what_they_use(tmp_path, minio_bucket):
 
     listed = run_tierd("ls", bucket.url, *settings, env=env, timeout_s=120)
     assert "orders" in listed.stdout
-    readers = {"tierd.archive.records.reader", "tierd.archive.records.batch_builder", "tierd.tools"}
+    readers = {"tierd.query.records.reader", "tierd.query.records.batch_builder", "tierd.recovery"}
     assert list_imports(listed.stderr) & (UNUSED_LIBRARIES | SERVER_CODE | readers) == set()
 
 
@@ -55,7 +55,7 @@ def test_mirror_and_commands_import_only_what_they_use(tmp_path, minio_bucket):
         ("tierd.cli.commands.serve", {"tierd.broker", *BUCKET_CODE}),  # the tierer's launch waits for it
         (
             "tierd.daemon.run",
-            {"botocore", "tierd.tiering.upload.scheduler", "tierd.archive.inventory.bucket_inventory"},
+            {"botocore", "tierd.tiering.upload.scheduler", "tierd.reader.inventory.bucket_inventory"},
         ),
         ("tierd.cli.commands.cat", SERVER_CODE),
         ("tierd.cli.commands.replay.command", {"tierd.broker.broker", "tierd.tiering.engine"}),

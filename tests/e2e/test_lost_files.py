@@ -15,7 +15,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import WITHOUT_WAL, run_tierd
 from tierd.config.topic_settings import MIB
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -23,9 +23,9 @@ from kit.harnesses import bucket, daemon_ops
 from kit.harnesses.bucket import BucketFixture
 from kit.servers.daemon import Daemon
 from kit.servers.seaweedfs import SeaweedServer
-from tierd.remote.metadata.acl_quota_files import parse_access
-from tierd.remote.metadata.group_offset_files import parse_groups
-from tierd.tiering.metadata.group_and_acl_backups import read_access_backup, read_groups_backup
+from tierd.remote.format.acl_quota_files import parse_access
+from tierd.remote.format.group_offsets import parse_groups
+from tierd.tiering.snapshots.backups import read_access_backup, read_groups_backup
 
 pytestmark = pytest.mark.e2e
 

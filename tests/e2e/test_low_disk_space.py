@@ -13,8 +13,8 @@ from kit.fault_injection import mounts
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses.bucket import META, BucketFixture
 from kit.harnesses.daemon_ops import until
-from tierd.archive.segments.segment_objects import IndexKind
 from tierd.config.topic_settings import MIB
+from tierd.reader.segments.segment_objects import IndexKind
 
 pytestmark = pytest.mark.e2e
 

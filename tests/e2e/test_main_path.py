@@ -67,7 +67,7 @@ def test_records_survive_upload_eviction_and_restore(bucket, tmp_path, capsys):
 
 def test_every_module_can_be_imported():
     names = [found.name for found in pkgutil.walk_packages(tierd.__path__, "tierd.")]
-    assert "tierd.remote.s3.store" in names
+    assert "tierd.remote.stores.s3.store" in names
     for name in names:
         importlib.import_module(name)
 

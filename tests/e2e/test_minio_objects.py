@@ -10,8 +10,8 @@ from kit.golden import golden
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import running
+from tierd.protocol.codes import ErrorCode
 from tierd.remote.crc import crc32c
-from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

@@ -32,7 +32,7 @@ from kit.workloads.disaster_clients import (
     write,
 )
 from simulation.kafka.formats import decode_batches
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.format.node_reports import read_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.full]
 

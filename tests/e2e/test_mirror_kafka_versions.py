@@ -15,7 +15,7 @@ from kit.harnesses.daemon_ops import delete, http, until
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from kit.servers import daemon, kafka, kafka_cluster
 from kit.workloads import cluster_workload
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.format.node_reports import read_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(900)]
 

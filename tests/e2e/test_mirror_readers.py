@@ -16,7 +16,7 @@ from kit.servers.daemon import WITHOUT_WAL, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.cli.common.control_client import send_request
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
-from tierd.remote.metadata.heads import Gap
+from tierd.remote.format.heads import Gap
 
 pytestmark = pytest.mark.e2e
 

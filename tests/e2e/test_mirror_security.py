@@ -22,9 +22,9 @@ from kit.ports import free_ports
 from kit.servers import kafka
 from kit.servers.daemon import ANONYMOUS
 from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.kafka_client.cluster_connections import LoginProbe
 from tierd.kafka_client.cluster_requests import ClusterRequests
-from tierd.kafka_client.login_probe import LoginProbe
-from tierd.kafka_client.producer_client import ProducerClient
+from tierd.kafka_client.producer import ProducerClient
 from tierd.kafka_client.source_cluster import AuthenticationFailed
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.full]

@@ -16,8 +16,8 @@ from kit.harnesses.kafka_metadata import commit
 from kit.harnesses.mirror_wal import WAL, await_logged_offset, await_recovery_point, await_restorable, restore_ends
 from kit.servers.daemon import Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
-from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
-from tierd.remote.metadata.node_reports import read_recovery_points
+from tierd.remote.format.kafka_snapshots import parse_kafka_topics
+from tierd.remote.format.node_reports import read_recovery_points
 
 pytestmark = pytest.mark.e2e
 

@@ -8,9 +8,9 @@ from kit.servers.daemon import running
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.cluster_requests import ClusterRequests
-from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
-from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.target_groups import TargetGroups
+from tierd.recovery.replay.target_cluster import TargetCluster
+from tierd.recovery.replay.target_groups import TargetGroups
+from tierd.tiering.snapshots.metadata_client import MetadataClient
 
 pytestmark = pytest.mark.e2e
 

@@ -10,7 +10,7 @@ from kit.harnesses.replay import SourceTopic, Target, contents
 from kit.servers import kfake
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 pytestmark = pytest.mark.e2e
 EVENT_HUBS = {

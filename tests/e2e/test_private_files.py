@@ -13,8 +13,7 @@ from e2e.disks import connect
 from kit.harnesses.cli import tierd
 from kit.marks import needs_root
 from kit.servers.daemon import Daemon, StartupFailed, running
-from tierd.storage.fs.file_modes import choose_file_mode
-from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.storage.fs.posix_disk import PosixDisk, choose_file_mode, make_directory
 
 pytestmark = pytest.mark.e2e
 

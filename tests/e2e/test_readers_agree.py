@@ -24,7 +24,7 @@ from kit.clients import transactions
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import run_tierd, running
-from tierd.remote.metadata.heads import HEAD
+from tierd.remote.format.heads import HEAD
 
 pytestmark = pytest.mark.e2e
 

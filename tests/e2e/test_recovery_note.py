@@ -10,8 +10,8 @@ from e2e.test_wal_recovery import RECOVER, WAL, Site
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import WITHOUT_WAL
-from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import format_utc
+from tierd.reader.wal.tail import read_wal_tail
 
 pytestmark = pytest.mark.e2e
 

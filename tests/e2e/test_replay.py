@@ -21,11 +21,11 @@ from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import PROGRESS_TOPIC, SourceTopic, Target, contents, random_source, unread
 from kit.ports import free_ports
 from kit.servers import daemon, secured_daemon
-from tierd.archive.records.interleaved_read import InterleavedRead
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
+from tierd.query.records.interleaved_read import InterleavedRead
+from tierd.recovery.replay.topic_replay import TopicReplay
 from tierd.storage.format.records import Record
-from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
 LIBRDKAFKA = ("-X", "compression.type=none")
@@ -321,7 +321,7 @@ def test_transaction_is_committed_while_the_bucket_stalls(replay, source, monkey
 def test_rate_limit_delays_each_record(replay, source, monkeypatch):
     source.fill(4)
     delays = []
-    monkeypatch.setattr("tierd.tools.replay.pacing.time", type("Time", (), {"sleep": delays.append}))
+    monkeypatch.setattr("tierd.recovery.replay.pacing.time", type("Time", (), {"sleep": delays.append}))
     replay("--rate", "0.001")
     assert [round(delay_s, -3) for delay_s in delays] == [1000, 2000, 3000]
     assert replay.is_exact()
@@ -331,7 +331,7 @@ def test_rate_limit_delays_each_record(replay, source, monkeypatch):
 def test_sigterm_leaves_no_open_transaction(replay, source, monkeypatch):
     source.fill(4)
     terminate = type("Time", (), {"sleep": lambda _: signal.raise_signal(signal.SIGTERM)})
-    monkeypatch.setattr("tierd.tools.replay.pacing.time", terminate)
+    monkeypatch.setattr("tierd.recovery.replay.pacing.time", terminate)
     assert replay("--rate", "0.001", code=1)["error"] == "interrupted"
     assert len(replay.received()[0]) == 1
 
@@ -502,7 +502,7 @@ def test_progress_behind_a_foreign_open_transaction_is_awaited(replay, source, t
     other.begin_transaction()
     other.produce(PROGRESS_TOPIC, b"{}", b"other/key")
     other.flush()
-    monkeypatch.setattr("tierd.tools.replay.target_history._FOREIGN_TRANSACTION_WAIT_S", 0)
+    monkeypatch.setattr("tierd.recovery.replay.target_history._FOREIGN_TRANSACTION_WAIT_S", 0)
     assert "hides the progress" in replay.refusal()
     other.abort_transaction()
 

@@ -12,10 +12,10 @@ from kit.harnesses.replay import WAIT_S, SourceTopic, Target, topic_acl
 from kit.harnesses.source_check import produce
 from kit.servers import daemon, secured_daemon
 from tierd.kafka_client.cluster_requests import ClusterRequests, ErrorResponse
-from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.protocol.codes import ErrorCode
+from tierd.recovery.replay.topic_replay import TopicReplay
+from tierd.remote.format.kafka_snapshots import ReadState
 from tierd.storage.format.records import Record
-from tierd.tools.replay.topic_replay import TopicReplay
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -24,7 +24,7 @@ from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.workloads.disaster_clients import WAIT_S
 from kit.workloads.ledger_clients import Clients, Ledger, Writer
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.format.node_reports import read_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.full, pytest.mark.timeout(1800)]
 

@@ -13,8 +13,8 @@ from kit.fault_injection.killed_replay import run_killed
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import Target
 from kit.servers import daemon
-from tierd.remote.metadata.node_reports import put_node, read_node
-from tierd.tools.replay.target_cluster import TargetError
+from tierd.recovery.replay.target_cluster import TargetError
+from tierd.remote.format.node_reports import put_node, read_node
 
 pytestmark = pytest.mark.e2e
 
@@ -170,7 +170,7 @@ def test_foreign_write_after_sigterm_is_only_noted(capsys, tmp_path, target, mon
     topic.fill(4)
     with monkeypatch.context() as patch:
         terminate = type("Time", (), {"sleep": lambda _: signal.raise_signal(signal.SIGTERM)})
-        patch.setattr("tierd.tools.replay.pacing.time", terminate)
+        patch.setattr("tierd.recovery.replay.pacing.time", terminate)
         assert (topic.replay("--rate", "0.001").code, topic.count_records()) == (1, 1)
     target.produce(topic.name, b"foreign")
     for words, is_noted in ((["--dry-run"], True), ([], True), ([], False), (["--at-least-once"], False)):
@@ -207,7 +207,7 @@ def test_plain_records_of_a_lost_checkpoint_are_not_taken_for_foreign_ones(
     topic.replay()
     target.delete_checkpoints(topic.name, from_offset=progress_end)
     if not is_readable:
-        monkeypatch.setattr("tierd.tools.replay.unknown_records.read_from", Mock(side_effect=TargetError("denied", 29)))
+        monkeypatch.setattr("tierd.recovery.replay.topic_replay.read_from", Mock(side_effect=TargetError("denied", 29)))
     for _ in range(2):
         result = topic.replay()
         assert (result.code, "may have duplicates" in result.out, topic.count_records()) == (1, True, 7)

@@ -31,10 +31,10 @@ from kit.harnesses.wal_recovery import WalArchive
 from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.clock import SystemClock
-from tierd.kafka_client import produce_lanes
+from tierd.kafka_client import producer as produce_lanes
 from tierd.kafka_client.cluster_requests import ClusterRequests
-from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.target_policy import TargetTopic
+from tierd.recovery.replay.target_cluster import TargetCluster
+from tierd.recovery.replay.target_settings import TargetTopic
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 

@@ -14,8 +14,8 @@ from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, random_source
 from kit.harnesses.source_check import delete_records
 from kit.servers import daemon, kafka
+from tierd.recovery.replay.topic_replay import TopicReplay
 from tierd.storage.format.records import Record
-from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
 LIBRDKAFKA = ("-X", "compression.type=lz4")

@@ -12,8 +12,8 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import PROGRESS_TOPIC, WAIT_S, SourceTopic, Target, contents
 from kit.servers import daemon
+from tierd.recovery.replay import planner, schema_logs
 from tierd.storage.format.records import Record
-from tierd.tools.replay import planner, schema_logs
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"log{number}" for number in count())

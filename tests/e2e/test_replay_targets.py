@@ -17,15 +17,13 @@ from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, unread
 from kit.servers import daemon
 from tierd.base.clock import format_timestamp
 from tierd.base.errors import TierdError
+from tierd.recovery.replay import target_history
+from tierd.recovery.replay.planner import ReplayPlanner
+from tierd.recovery.replay.target_cluster import ProgressAppender, TargetCluster, TargetError, read_progress
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.metadata.kafka_snapshots import put_snapshot
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.format.group_offsets import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics, put_snapshot
 from tierd.remote.object_keys import KafkaSeries, Series
-from tierd.tools.replay import target_history
-from tierd.tools.replay.planner import ReplayPlanner
-from tierd.tools.replay.target_cluster import TargetCluster, TargetError
-from tierd.tools.replay.target_records import ProgressAppender, read_progress
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"standby-{number}" for number in count())
@@ -134,7 +132,7 @@ def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeyp
     put_snapshot(source.store, KEYS, KafkaSeries.TOPICS, 0, encode_kafka_topics(file))
     named = {"name": "cleanup.policy", "value": "compact", "reason": "it would delete replayed records"}
     assert replay("--dry-run")["not_applied"] == [named]
-    monkeypatch.setattr("tierd.tools.restore.archived_metadata.has_promotion_backup", lambda _: True)
+    monkeypatch.setattr("tierd.recovery.restore.archived_metadata.has_promotion_backup", lambda _: True)
     assert replay("--dry-run")["not_applied"] == []
 
 
@@ -273,7 +271,7 @@ def test_dry_run_does_not_report_the_records_of_a_run_in_progress(run, replay, s
 @pytest.mark.parametrize("is_concurrent", [True, False])
 def test_replay_that_begins_during_the_checks_of_another_is_reported(run, replay, source, monkeypatch, is_concurrent):
     source.fill(3)
-    monkeypatch.setattr("tierd.tools.replay.planner.had_transactions", lambda *_: True)
+    monkeypatch.setattr("tierd.recovery.replay.planner.had_transactions", lambda *_: True)
     create = ReplayPlanner.create
 
     def create_and_replay(*arguments):

@@ -16,11 +16,11 @@ from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import SourceTopic, Target, contents, unread
 from kit.servers import daemon, secured_daemon
 from tierd.base.errors import RemoteUnavailable
+from tierd.recovery.replay.topic_replay import TopicReplay
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format.records import Record
-from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
 _PREFIXES = (f"run{number}." for number in count())
@@ -251,7 +251,7 @@ def test_sigterm_commits_the_transactions_of_all_topics(replay, monkeypatch):
 def test_terminal_shows_one_bar_for_all_topics(replay, monkeypatch):
     replay.add("a", "b")
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    monkeypatch.setattr("tierd.cli.commands.replay.progress_display._INTERVAL_MS", 0)
+    monkeypatch.setattr("tierd.cli.commands.replay.command._INTERVAL_MS", 0)
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "120")
     replay.sources["a"].configure({"retention.ms": "1000"})

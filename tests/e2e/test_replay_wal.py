@@ -20,7 +20,7 @@ from kit.servers import kafka
 from kit.servers.daemon import Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.errors import DiskFull
-from tierd.tools.restore.restorer import Restorer
+from tierd.recovery.restore.restorer import Restorer
 
 pytestmark = pytest.mark.e2e
 

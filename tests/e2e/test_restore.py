@@ -17,11 +17,11 @@ from kit.harnesses.kafka_metadata import ask_coordinator
 from kit.servers import kafka
 from kit.servers.archive_daemon import aiven_bucket, tree
 from kit.servers.daemon import run_tierd, running
-from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.format.group_offsets import GroupOffset, GroupOffsets, encode_groups
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.indexes import parse_txn_index
 from tierd.storage.format.records import iter_records
-from tierd.storage.format.txn_index import parse_txn_index
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -7,10 +7,10 @@ from kit.builders.kafka_log_dirs import ImportHarness, write_partition
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import Daemon
 from tierd.api import open_archive
-from tierd.config.safety import Protection
+from tierd.config.validation import Protection
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tiering.metadata.archived_protection import read_protection
+from tierd.tiering.snapshots.kafka_series import read_protection
 
 pytestmark = pytest.mark.e2e
 

@@ -18,7 +18,7 @@ from kit.harnesses import bucket, daemon_ops
 from kit.servers.daemon import Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.cli.common.control_client import DaemonExited
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -14,7 +14,7 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.replay import SourceTopic
 from kit.servers import daemon
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.s3.store import S3Store
 
 pytestmark = pytest.mark.e2e
 

@@ -7,7 +7,7 @@ import pytest
 from kit.clients import traffic
 from kit.harnesses import bucket, daemon_ops
 from kit.servers.daemon import running
-from tierd.remote.metadata.topic_files import list_topic_keys, read_topic
+from tierd.remote.format.topic_files import list_topic_keys, read_topic
 
 pytestmark = pytest.mark.e2e
 

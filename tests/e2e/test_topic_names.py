@@ -9,7 +9,7 @@ from broker.client import Client, batch, offsets_of
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon, running
 from tierd.config.state_files import REGISTRY
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -12,8 +12,7 @@ from broker.client import Client, batch
 from kit.clients.transactions import SMALL, values
 from kit.fault_injection.kill_point import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
 from kit.servers.daemon import Daemon
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -22,12 +22,12 @@ from kit.servers.daemon import Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
+from tierd.checks.source.source_cluster import SourceRange, SourceReader
 from tierd.config.topic_settings import DAY_MS
 from tierd.kafka_client.admin import create_admin
-from tierd.remote.metadata.node_reports import NODE
+from tierd.remote.format.node_reports import NODE
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.source_check.source_reader import SourceRange, SourceReader
 
 pytestmark = pytest.mark.e2e
 

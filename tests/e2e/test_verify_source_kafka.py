@@ -17,8 +17,8 @@ from kit.harnesses.source_check import compare, produce
 from kit.servers import tiered_kafka
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
+from tierd.checks.source import source_cluster
 from tierd.config.topic_settings import DAY_MS
-from tierd.tools.source_check import source_reader
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 
@@ -123,8 +123,8 @@ def test_source_without_records_is_not_equal(kafka, start, capsys, monkeypatch):
     assert (found.topics, found.partition("archived")["compared_records"]) == ({"archived": "equal"}, 30)
 
     kafka.delay_reads(700)
-    monkeypatch.setattr(source_reader, "STALL_MS", 1500)
-    monkeypatch.setattr(source_reader, "_SLOW_MS", 700)
+    monkeypatch.setattr(source_cluster, "STALL_MS", 1500)
+    monkeypatch.setattr(source_cluster, "_SLOW_MS", 700)
     found = compare(capsys, mirror.remote, kafka.address, "--topic", "archived", "--deep")
 
     assert (found.code, found.ranges("archived")) == (1, [("unknown", 0, 30)])

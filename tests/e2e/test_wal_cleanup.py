@@ -12,8 +12,8 @@ from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import Daemon, running
 from kit.servers.mirror_daemon import MirrorDaemon
-from tierd.archive.versions.damage_search import find_damage
-from tierd.archive.wal.tail import read_wal_tail
+from tierd.reader.versions.damage_search import find_damage
+from tierd.reader.wal.tail import read_wal_tail
 from tierd.remote.crc import crc32c
 
 pytestmark = pytest.mark.e2e

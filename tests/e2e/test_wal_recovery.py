@@ -19,13 +19,13 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import START_S, Daemon, run_tierd
-from tierd.archive.segments import recent_batches
-from tierd.archive.segments.producer_state import load_seed
-from tierd.archive.wal.group_offsets import read_wal_groups
-from tierd.archive.wal.plan import plan_conversion
-from tierd.archive.wal.tail import read_wal_tail
+from tierd.protocol.codes import ApiKey
+from tierd.reader.segments import producer_state
+from tierd.reader.segments.producer_state import load_seed
+from tierd.reader.wal.group_offsets import read_wal_groups
+from tierd.reader.wal.plan import plan_conversion
+from tierd.reader.wal.tail import read_wal_tail
 from tierd.storage.format.batch_header import parse_header
-from tierd.wire.api_versions import ApiKey
 
 pytestmark = pytest.mark.e2e
 
@@ -376,10 +376,10 @@ def test_successor_recognizes_every_batch_that_may_have_been_in_flight(site, mon
     old.kill()
     assert send(site.start("new", *WAL, *RECOVER), range(0, 60, 10)) == list(range(0, 60, 10))
 
-    monkeypatch.setattr(recent_batches, "TAIL_BYTES", 7_000)
+    monkeypatch.setattr(producer_state, "TAIL_BYTES", 7_000)
     (plan,) = plan_conversion(site.bucket).partitions.values()
     segments = [row.remote for row in plan.stored.segments]
-    headers = recent_batches.read_recent_batches(site.bucket, segments, load_seed(site.bucket, segments).snapshot)
+    headers = producer_state.read_recent_batches(site.bucket, segments, load_seed(site.bucket, segments).snapshot)
     assert [parse_header(raw).base_sequence for raw in headers] == [30, 40]
 
 

@@ -10,7 +10,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_s3
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import Daemon
-from tierd.archive.wal.tail import read_wal_tail
+from tierd.reader.wal.tail import read_wal_tail
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

@@ -40,7 +40,7 @@ from kit.workloads.disaster_clients import (
     part_and_row,
     write,
 )
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.format.node_reports import read_nodes
 
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 

@@ -31,7 +31,7 @@ from kit.servers import daemon
 from kit.servers.kafka import START_S, Kafka, running
 from kit.servers.watch_daemon import WatchDaemon, watching
 from tierd.base.ids import NO_ID
-from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.format.claims import Archive, create_archive
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 

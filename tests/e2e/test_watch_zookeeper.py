@@ -13,10 +13,9 @@ from kit.harnesses.daemon_ops import delete, http, until
 from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers import kafka
 from kit.workloads import cluster_workload
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.metadata.topic_ids import read_topic_ids
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.topic_files import read_topic, read_topic_ids
 from tierd.storage.format.batch_header import MAGIC_AT
 from tierd.storage.format.file_names import log_file
 from tierd.storage.format.metadata_files import parse_meta_properties

@@ -19,8 +19,8 @@ from kit.harnesses.cli import tierd
 from kit.servers.daemon import running
 from kit.servers.seaweedfs import options
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.metadata.heads import HEAD
-from tierd.remote.s3.client import make_client
+from tierd.remote.format.heads import HEAD
+from tierd.remote.stores.s3.client import make_client
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

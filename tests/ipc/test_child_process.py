@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
+from tierd.base.retry import Backoff
 from tierd.ipc.child_process import ChildProcess
 
 COMMAND = ("sh", "-c", "exec sleep 60")

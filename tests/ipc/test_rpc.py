@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
-from tierd.ipc.rpc import Call, CallFailed, Request, RpcPeer, StreamingRequest
+from tierd.ipc.rpc import Call, CallFailed, Cancel, Request, RpcPeer, StreamingRequest, pack
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ def test_reply_to_an_exited_process_is_not_delivered_to_its_successor() -> None:
 
         server = RpcPeer("the client", lambda body, fds: sent.append(body), RemoteUnavailable)
         server.register(Double.handled_by(double))
-        server.receive(b'["Double",1,{"value":1}]', [])
+        server.receive(pack("Double", 1, Double(1)), [])
         outgoing = asyncio.create_task(server.call(Double(0)))
         await asyncio.sleep(0)
         server.connection_lost()
@@ -107,7 +107,7 @@ def test_reply_to_an_exited_process_is_not_delivered_to_its_successor() -> None:
         server.receive(b'["Double",1,{"value":5}]', [])
         release.set()
         await asyncio.gather(*server._tasks)
-        assert sent == [b'["reply",1,10]']
+        assert sent == [pack("reply", 1, 10)]
 
     asyncio.run(run())
 
@@ -123,12 +123,12 @@ def test_cancelled_call_closes_the_descriptors_of_its_reply(order: tuple[str, st
         await asyncio.sleep(0)
         for event in order:  # both happen before the caller resumes
             if event == "reply":
-                client.receive(b'["reply",1,2]', [write_end])
+                client.receive(pack("reply", 1, 2), [write_end])
             else:
                 call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        assert sent[-1] == b'["Cancel",0,{"call_id":1}]'
+        assert sent[-1] == pack("Cancel", 0, Cancel(1))
 
     asyncio.run(run())
     with open(read_end, "rb", buffering=0) as pipe:

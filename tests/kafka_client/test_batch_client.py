@@ -17,10 +17,8 @@ from kit.harnesses.daemon_ops import until
 from kit.servers import secured_daemon
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID
-from tierd.kafka_client import broker_connection, broker_socket
-from tierd.kafka_client.batch_client import BatchClient
-from tierd.kafka_client.fetch_request import FetchRequest
-from tierd.kafka_client.fetch_session import FetchSession
+from tierd.kafka_client import broker_connection
+from tierd.kafka_client.batch_client import BatchClient, FetchRequest, FetchSession
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
     Broker,
@@ -29,9 +27,8 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     SourcePartition,
 )
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.generic_codec import decode_control
 
 MIB = 1 << 20
 GONE = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.INCONSISTENT_TOPIC_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
@@ -66,14 +63,14 @@ def fetch_version(request, monkeypatch):
 @pytest.fixture
 def fetches(monkeypatch):
     """The Fetch requests that were sent."""
-    sent, exchange = [], broker_socket.BrokerSocket.exchange
+    sent, exchange = [], broker_connection.BrokerSocket.exchange
 
     def record(self, request, *arguments):
         if request.api_key == ApiKey.FETCH:
             sent.append(decode_fetch(request))
         return exchange(self, request, *arguments)
 
-    monkeypatch.setattr(broker_socket.BrokerSocket, "exchange", record)
+    monkeypatch.setattr(broker_connection.BrokerSocket, "exchange", record)
     return sent
 
 
@@ -243,7 +240,7 @@ def test_unchanged_metadata_is_the_same_object(source):
 def test_next_request_waits_for_the_throttle_time(source, monkeypatch):
     (part,) = source.create()
     source.fetch({part: FetchPosition(0)})
-    exchange, delays = broker_socket.BrokerSocket.exchange, []
+    exchange, delays = broker_connection.BrokerSocket.exchange, []
 
     async def throttle(*arguments):
         response = await exchange(*arguments)
@@ -253,7 +250,7 @@ def test_next_request_waits_for_the_throttle_time(source, monkeypatch):
     async def sleep(delay_s):
         delays.append(delay_s)
 
-    monkeypatch.setattr(broker_socket.BrokerSocket, "exchange", throttle)
+    monkeypatch.setattr(broker_connection.BrokerSocket, "exchange", throttle)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     assert source.run(source.client.fetch(source.leader, {part: FetchPosition(0)}, 0, MIB)).throttle_ms == 600_000
     assert delays == []
@@ -331,8 +328,8 @@ def test_server_that_is_not_kafka(runner, reply, message):
 def test_request_without_a_response_times_out_and_the_next_one_reconnects(source, monkeypatch):
     source.create()
     with monkeypatch.context() as patch:
-        patch.setattr(broker_socket, "encode_frame", lambda *_: b"")
-        patch.setattr(broker_socket, "_TIMEOUT_S", 0.01)
+        patch.setattr(broker_connection, "encode_frame", lambda *_: b"")
+        patch.setattr(broker_connection, "_TIMEOUT_S", 0.01)
         with pytest.raises(RequestFailed, match="no complete response to MetadataRequest"):
             source.run(source.client.fetch_metadata())
     assert source.topic in source.run(source.client.fetch_metadata()).topics

@@ -9,16 +9,15 @@ import pytest
 from confluent_kafka import KafkaException
 
 from kit.seeds import seeds
-from tierd.kafka_client import batch_producer, produce_lanes
+from tierd.kafka_client import batch_producer
+from tierd.kafka_client import producer as produce_lanes
 from tierd.kafka_client.batch_producer import BatchProducer
-from tierd.kafka_client.produce_codec import ProduceResult
-from tierd.kafka_client.produce_lanes import ProduceLanes
+from tierd.kafka_client.producer import CoordinatorResult, ProduceLanes, ProduceResult
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.kafka_client.transaction_coordinator import CoordinatorResult
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, check_crc, parse_header
 from tierd.storage.format.records import Record
-from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 4
 WRAP = 1 << 31

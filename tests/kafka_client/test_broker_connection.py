@@ -9,17 +9,14 @@ from dataclasses import replace
 import pytest
 
 from tierd.kafka_client import broker_connection
-from tierd.kafka_client.broker_connection import BrokerConnection
-from tierd.kafka_client.connection_pacer import ConnectionPacer
-from tierd.kafka_client.connection_settings import connection_settings
+from tierd.kafka_client.broker_connection import BrokerConnection, ConnectionPacer
+from tierd.kafka_client.connection_settings import PasswordLogin, TokenLogin, connection_settings
 from tierd.kafka_client.messages import build_request, decode_response
-from tierd.kafka_client.sasl import PasswordLogin, TokenLogin
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed
-from tierd.kafka_client.token_cache import Token, TokenCache
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control, encode_control, make_response
-from tierd.wire.header import parse_request_header
+from tierd.kafka_client.tokens import Token, TokenCache
+from tierd.protocol.codes import API, ApiKey, ErrorCode
+from tierd.protocol.generic_codec import decode_control, encode_control, make_response
+from tierd.protocol.primitives import parse_request_header
 
 PLAIN = PasswordLogin("PLAIN", "user", "password")
 SCRAM = PasswordLogin("SCRAM-SHA-256", "a=b,c", "password")

@@ -9,9 +9,8 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.replay import SourceTopic
 from tierd.base.errors import UsageError
 from tierd.kafka_client.admin import create_admin
-from tierd.kafka_client.client_properties import load_connection_properties, redact
+from tierd.kafka_client.client_properties import load_connection_properties, load_properties, redact
 from tierd.kafka_client.connection_settings import connection_settings
-from tierd.kafka_client.replay_properties import load_properties
 
 VAULT = "config.providers=vault\nconfig.providers.vault.class=com.example.VaultProvider\n"
 ENVIRONMENT = """

@@ -7,9 +7,9 @@ import pytest
 
 from kit.servers.daemon import Daemon
 from tierd.kafka_client.cluster_requests import ClusterRequests, ErrorResponse, GroupListing, classify_failure
-from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.tiering.kafka_metadata.access_merge import merge_access
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.kafka_snapshots import ReadState
+from tierd.tiering.snapshots.metadata_merge import merge_access
 
 
 def test_unresponsive_server_costs_one_timeout():

@@ -21,13 +21,11 @@ from kit.fakes import aws_credentials, msk_broker
 from kit.fakes.scripted_http import scripted_server
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
-from tierd.kafka_client import token_cache
+from tierd.kafka_client import tokens as token_cache
 from tierd.kafka_client.admin import create_admin
-from tierd.kafka_client.client_properties import load_connection_properties, normalize_properties
+from tierd.kafka_client.client_properties import load_connection_properties, load_properties, normalize_properties
 from tierd.kafka_client.connection_settings import connection_settings, find_librdkafka_property
-from tierd.kafka_client.msk_iam import IamSigner
-from tierd.kafka_client.replay_properties import load_properties
-from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
+from tierd.kafka_client.tokens import IamSigner, Token, TokenCache, TokenUnavailable
 
 TLS = "security.protocol=SSL\n"
 

@@ -6,9 +6,9 @@ import uuid
 import pytest
 from kafka.protocol.consumer import FetchResponse
 
-from tierd.kafka_client.fetch_response import decode_fetch_response
+from tierd.kafka_client.batch_client import decode_fetch_response
 from tierd.kafka_client.source_cluster import EpochOffset, FetchedPartition
-from tierd.wire.errors import BadFrame, ErrorCode
+from tierd.protocol.codes import BadFrame, ErrorCode
 
 TOPIC = FetchResponse.FetchableTopicResponse
 PARTITION = TOPIC.PartitionData

@@ -18,9 +18,9 @@ from kit.checkers.file_formats import mutations
 from tierd.base.errors import UsageError
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load_report
-from tierd.kafka_client import key_derivation
+from tierd.kafka_client import key_stores
 from tierd.kafka_client.client_properties import load_connection_properties, normalize_properties
-from tierd.kafka_client.jaas import JaasEntry, format_jaas, parse_jaas
+from tierd.kafka_client.java_login import JaasEntry, format_jaas, parse_jaas
 from tierd.kafka_client.pem import Block, format_pem
 from tierd.kafka_client.tls import TlsConfig
 
@@ -143,7 +143,7 @@ def mutate_stores(authority, kind, count):
 @pytest.mark.parametrize("kind", ["JKS", "PKCS12", "PKCS12 in BER", "PKCS12 without a MAC", "PEM", "PKCS8"])
 @pytest.mark.filterwarnings("ignore:::tierd.kafka_client.key_stores")  # pytest resets the filter of that module
 def test_stores(tmp_path, monkeypatch, kind, scale):
-    monkeypatch.setattr(key_derivation, "MAX_ITERATIONS", 100_000)  # a mutation below the real limit takes seconds
+    monkeypatch.setattr(key_stores, "MAX_ITERATIONS", 100_000)  # a mutation below the real limit takes seconds
     authority, file = CertificateAuthority(tmp_path), tmp_path / "store"
     common = {"ssl.key.password": SECRET}
     if kind != "JKS":

@@ -6,10 +6,10 @@ from contextlib import closing, suppress
 
 import pytest
 
-from tierd.kafka_client import broker_connection, broker_socket
+from tierd.kafka_client import broker_connection
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 SCRAM = {
     "security.protocol": "SASL_PLAINTEXT",
@@ -99,7 +99,7 @@ def test_response_that_arrives_byte_by_byte_times_out(monkeypatch):
             await writer.drain()
             await asyncio.sleep(0.002)
 
-    monkeypatch.setattr(broker_socket, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(broker_connection, "_TIMEOUT_S", 0.2)
     with pytest.raises(RequestFailed, match="no complete response to MetadataRequest"):
         fetch_metadata({ApiKey.METADATA: trickle})
 

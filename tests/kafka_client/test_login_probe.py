@@ -12,7 +12,7 @@ from kit.builders.certificates import CertificateAuthority
 from kit.builders.client_files import java_oidc
 from kit.fakes.scripted_http import scripted_server
 from tierd.kafka_client.client_properties import load_connection_properties
-from tierd.kafka_client.login_probe import LoginProbe
+from tierd.kafka_client.cluster_connections import LoginProbe
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed
 
 

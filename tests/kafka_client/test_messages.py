@@ -8,13 +8,12 @@ from kio.index import load_request_schema
 from kio.serial import entity_reader
 
 from tierd.base.ids import Uuid
-from tierd.kafka_client.fetch_request import FETCH_VERSIONS, FetchRequest
-from tierd.kafka_client.fetch_session import SessionRequest
+from tierd.kafka_client.batch_client import FETCH_VERSIONS, FetchRequest, SessionRequest
 from tierd.kafka_client.messages import Response, build_request, choose_version, decode_response, read_throttle_ms
-from tierd.kafka_client.produce_codec import decode_produce_response
+from tierd.kafka_client.producer import decode_produce_response
 from tierd.kafka_client.source_cluster import FetchPosition, RequestFailed, SourcePartition, UnsupportedRequest
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.generic_codec import encode_control, make_response
+from tierd.protocol.codes import ApiKey
+from tierd.protocol.generic_codec import encode_control, make_response
 
 
 @pytest.mark.parametrize(("offered", "chosen"), [(range(5), 4), (range(7), 6), (range(8, 20), 8)])

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tierd.kafka_client.produce_lanes import ProduceLanes
+from tierd.kafka_client.producer import ProduceLanes
 
 
 def count_lanes(*, partitions=8, producers=1, round_trip_s=0.02, max_bytes_per_s=3e8, elapsed_s=0.1):

@@ -9,7 +9,7 @@ import pytest
 from kit.harnesses.daemon_ops import until
 from kit.ports import free_ports
 from tierd.kafka_client import admin
-from tierd.watch.cluster.peer_client import PeerClient
+from tierd.watch.cluster.cluster_client import PeerClient
 
 TIMEOUT_S = 0.05
 

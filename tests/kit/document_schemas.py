@@ -2,7 +2,7 @@
 
 import gc
 
-from tierd.remote.metadata.json_document import DocumentCodec
+from tierd.remote.format.documents import DocumentCodec
 
 
 def build_document_schemas() -> None:

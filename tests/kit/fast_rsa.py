@@ -8,7 +8,7 @@ import functools
 from contextlib import ExitStack, suppress
 from ctypes import c_char_p, c_int, c_void_p
 
-from tierd.remote.segment import ciphers, oaep
+from tierd.remote.format.segment import ciphers, keyring
 
 _SIGNATURES = {
     "BN_CTX_new": (c_void_p, []),
@@ -24,7 +24,7 @@ def speed_up_rsa() -> None:
     """Validate each private key only once, and compute modular powers with OpenSSL if it is installed."""
     ciphers.load_pem_private_key = functools.cache(ciphers.load_pem_private_key)
     with suppress(OSError):
-        oaep.pow = functools.partial(_compute_power, _load_openssl())
+        keyring.pow = functools.partial(_compute_power, _load_openssl())
 
 
 def _load_openssl() -> ctypes.CDLL:

@@ -16,10 +16,10 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     TopicMetadata,
 )
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch import encode_batch, set_log_append_time
 from tierd.storage.format.batch_header import DELETE_HORIZON, parse_header
 from tierd.storage.format.records import Record
-from tierd.wire.errors import ErrorCode
 
 PARTITION_MAX_BYTES = 100_000
 

@@ -9,7 +9,7 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.config.mirror import Mirror as MirrorSettings
+from tierd.config.source_cluster import Mirror as MirrorSettings
 from tierd.mirror.service import Mirror
 from tierd.storage.format.records import iter_records
 

@@ -8,15 +8,15 @@ import pytest
 from mirror.fake_source import FakeSource, SourceLog, encode_cleaned_tombstone
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
-from tierd.base.grace_period import GRACE_MS
+from tierd.base.retry import GRACE_MS
 from tierd.broker.monitoring.source import SourceMonitor
+from tierd.daemon.mirroring import describe_source
 from tierd.kafka_client.source_cluster import FetchResult
 from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
-from tierd.tierer.mirror_reporter import describe_source
 
 HOUR_MS = 3_600_000
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tierd.mirror.divergence import DivergenceSearch, is_same_batch
+from tierd.mirror.batch_comparison import DivergenceSearch, is_same_batch
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record

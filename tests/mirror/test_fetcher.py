@@ -8,9 +8,9 @@ import pytest
 from mirror.fake_source import PARTITION_MAX_BYTES, FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
-from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import NO_ID
-from tierd.cli.commands.refetch import _print_text
+from tierd.base.retry import GRACE_MS
+from tierd.cli.commands.uploads import _print_text
 from tierd.kafka_client.source_cluster import FetchedPartition, FetchResult, PartitionMetadata, TopicMetadata
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch

@@ -7,8 +7,9 @@ import pytest
 
 from mirror.fake_source import FakeSource
 from mirror.running_mirror import RunningMirror
+from tierd.daemon import mirroring
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.mirror import early_roll, fetch_limits, lane_policy
+from tierd.mirror import fetch_limits
 from tierd.status.mirror_progress import FetchState
 
 BATCH_BYTES = 1000
@@ -54,7 +55,7 @@ class DistantSource(FakeSource):
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    monkeypatch.setattr(lane_policy, "_MIN_MEASURED_BYTES", BATCH_BYTES)
+    monkeypatch.setattr(fetch_limits, "_MIN_MEASURED_BYTES", BATCH_BYTES)
     monkeypatch.setattr(fetch_limits, "_read_cpu_ms", lambda: 0)
     started = []
 
@@ -155,8 +156,8 @@ def test_continuity_is_checked_before_a_new_lane_is_used(start):
 
 
 def test_moves_even_out_the_lanes():
-    assert lane_policy.plan_moves({0: 4, 1: 4, 5: 0}) == [(0, 5), (1, 5)]
-    assert lane_policy.plan_moves({0: 1, 1: 0}) == []
+    assert fetch_limits.plan_moves({0: 4, 1: 4, 5: 0}) == [(0, 5), (1, 5)]
+    assert fetch_limits.plan_moves({0: 1, 1: 0}) == []
 
 
 # --- pauses -----------------------------------------------------------------------------------------------------------
@@ -230,13 +231,13 @@ def test_a_deletion_during_a_pause_leaves_only_the_busy_topic_unverified(followi
 
 # --- copy -------------------------------------------------------------------------------------------------------------
 def test_segments_are_rolled_once_before_the_catch_up_ends(start, monkeypatch):
-    monkeypatch.setattr(early_roll, "_MIN_TOTAL_LAG_OFFSETS", 1)
-    monkeypatch.setattr(early_roll, "_MIN_FETCHED_BYTES", 2 * BATCH_BYTES)
-    monkeypatch.setattr(early_roll, "_MIN_UNFINISHED_BYTES", 4 * BATCH_BYTES)
+    monkeypatch.setattr(mirroring, "_MIN_TOTAL_LAG_OFFSETS", 1)
+    monkeypatch.setattr(mirroring, "_MIN_FETCHED_BYTES", 2 * BATCH_BYTES)
+    monkeypatch.setattr(mirroring, "_MIN_UNFINISHED_BYTES", 4 * BATCH_BYTES)
     source = DistantSource()
     for log, batches in zip(source.create("t", 3), (1, 3, 30), strict=True):
         fill([log], batches)
     mirror = start(source)
     with pytest.raises(TimeoutError):
-        mirror.run(asyncio.wait_for(early_roll.roll_early(mirror.broker, mirror.mirror.progress), 8))
+        mirror.run(asyncio.wait_for(mirroring.roll_early(mirror.broker, mirror.mirror.progress), 8))
     assert [mirror.log("t", number).view().active_base for number in range(3)] == [0, 3, 24]

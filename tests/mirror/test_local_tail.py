@@ -6,7 +6,7 @@ from types import SimpleNamespace as Stub
 from tierd.broker.partitions.disk_throttle import DiskThrottle
 from tierd.config.topic_settings import GIB, TopicSettings
 from tierd.mirror.fetch_limits import FetchLimits
-from tierd.mirror.local_tail import STALLED_MS, LocalTail
+from tierd.mirror.service import STALLED_MS, LocalTail
 
 
 class Partitions(list):

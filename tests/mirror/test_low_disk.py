@@ -7,7 +7,7 @@ import pytest
 
 from mirror.fake_source import FakeSource
 from mirror.running_mirror import RunningMirror
-from tierd.config.disk_defaults import apply_disk_defaults
+from tierd.config.mode_defaults import apply_disk_defaults
 from tierd.config.topic_settings import KIB, MIB
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.status.mirror_progress import FetchState

@@ -9,7 +9,7 @@ from mirror.fake_source import FakeSource
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import NO_ID, Uuid
-from tierd.remote.metadata.topic_histories import next_history_id
+from tierd.remote.format.topic_files import next_history_id
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record

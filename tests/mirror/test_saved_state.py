@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.mirror.doubtful_backlog import DoubtfulBacklog
+from tierd.mirror.partition import DoubtfulBacklog
 from tierd.mirror.saved_state import AwaitedTopic, PendingRefetch, SavedState
 
 HISTORY, SOURCE = "ASprcCJHQqCtUtMhQ8C9sA", "AXNz7Odmmgzkil8-NukSIw"

@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tierd.mirror.tombstone_window import TombstoneWindow
+from tierd.mirror.partition import TombstoneWindow
 
 MINUTE_MS = 60_000
 DAY_MINUTES = 1440

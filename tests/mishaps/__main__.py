@@ -35,30 +35,30 @@ def install():
     """Use the simulation's time and processes, but a real `file:` bucket."""
     runtime.install()
     from simulation import programs
-    from tierd.remote import store_factory
-    from tierd.remote.file.store import FileStore
-    from tierd.remote.metadata import head_pages
+    from tierd.remote.format import head_pages
+    from tierd.remote.stores import factory
+    from tierd.remote.stores.file.store import FileStore
 
     head_pages.MAX_PAGE_ENTRIES = _PAGE_ENTRIES  # before other modules import it
     programs.install()
     programs.allows_fatal_exits = True
-    store_factory.FileStore = FileStore
+    factory.FileStore = FileStore
     _remember_rsa_results()
 
 
 def _remember_rsa_results():
     """The private key operations would take most of a case's time. A damaged data key is still decrypted."""
-    from tierd.remote.segment import ciphers, oaep
+    from tierd.remote.format.segment import ciphers, keyring
 
-    wrap, unwrap, known = oaep.wrap, oaep.unwrap, {}
+    wrap, unwrap, known = keyring.wrap, keyring.unwrap, {}
 
     def wrap_and_remember(public_key, data_key):
         wrapped = wrap(public_key, data_key)
         known[wrapped] = data_key
         return wrapped
 
-    oaep.wrap = wrap_and_remember
-    oaep.unwrap = lambda private_key, wrapped: known.get(wrapped) or unwrap(private_key, wrapped)
+    keyring.wrap = wrap_and_remember
+    keyring.unwrap = lambda private_key, wrapped: known.get(wrapped) or unwrap(private_key, wrapped)
     ciphers.load_pem_private_key = cache(ciphers.load_pem_private_key)
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from kit.servers import kafka
 from tierd.broker.security.acl_binding import AclBinding
-from tierd.broker.security.acl_index import AccessRequest, AclIndex
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
+from tierd.broker.security.authorizer import AccessRequest, AclIndex
+from tierd.protocol.codes import Operation, PatternType, PermissionType, ResourceType
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 

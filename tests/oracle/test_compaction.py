@@ -18,9 +18,9 @@ from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import HOUR_MS, MIB
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import parse_checkpoint
 from tierd.storage.format.compression import Codec
-from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.format.indexes import parse_txn_index
+from tierd.storage.format.metadata_files import parse_checkpoint
 from tierd.storage.logdir.log_directory import LogDirectory
 
 pytestmark = pytest.mark.kafka

@@ -12,7 +12,7 @@ from broker.client import Client
 from kit.servers.daemon import running
 from kit.servers.kafka import opened
 from kit.servers.kafka import running as kafka_running
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

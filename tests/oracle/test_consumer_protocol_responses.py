@@ -13,8 +13,7 @@ from broker.client import Client
 from kit.servers.daemon import running
 from kit.servers.kafka import running as kafka_running
 from kit.workloads.mixed_group import MixedGroup, non_consumer_group, static, upgrade_and_downgrade
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

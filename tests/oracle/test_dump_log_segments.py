@@ -9,11 +9,16 @@ from kit.servers.kafka import dump_log_segments
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.compression import Codec
-from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.indexes import (
+    AbortedEntry,
+    IndexEntry,
+    TimeEntry,
+    encode_index,
+    encode_time_index,
+    encode_txn_index,
+)
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot
-from tierd.storage.format.time_index import TimeEntry, encode_time_index
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 
 pytestmark = pytest.mark.kafka
 

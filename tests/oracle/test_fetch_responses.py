@@ -11,7 +11,7 @@ import pytest
 from broker.client import Client, batch
 from broker.running import running
 from kit.servers.kafka import running as kafka_running
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -11,9 +11,8 @@ from kit.clients.transactions import RETRIABLE_ERRORS, SMALL, values
 from kit.servers.daemon import running
 from kit.servers.kafka import opened
 from kit.servers.kafka import running as kafka_running
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

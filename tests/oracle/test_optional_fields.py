@@ -13,8 +13,8 @@ from broker.client import Client
 from kit.clients.typical_requests import TypicalRequests
 from kit.servers import kafka
 from kit.servers.daemon import running
-from tierd.wire.api_versions import API, PRODUCE_SERVED_FROM, ApiKey
-from tierd.wire.schema_decoder import field_specs
+from tierd.protocol.codes import API, PRODUCE_SERVED_FROM, ApiKey
+from tierd.protocol.generic_codec import field_specs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(400)]
 

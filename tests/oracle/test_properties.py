@@ -14,7 +14,7 @@ from tierd.base.java_properties import parse_properties
 from tierd.config.input_files import read_properties_text
 from tierd.config.location_types import HostPort
 from tierd.kafka_client.client_properties import load_connection_properties
-from tierd.kafka_client.jaas import JAAS, is_complete_jaas, parse_jaas
+from tierd.kafka_client.java_login import JAAS, is_complete_jaas, parse_jaas
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
 

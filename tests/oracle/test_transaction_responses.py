@@ -10,9 +10,8 @@ from broker.client import Client, batch
 from kit.clients.transactions import RETRIABLE_ERRORS, SMALL
 from kit.servers.daemon import running
 from kit.servers.kafka import running as kafka_running
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.format.batch import iter_batches
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(240)]
 

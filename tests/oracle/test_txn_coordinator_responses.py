@@ -13,9 +13,8 @@ from broker.client import Client
 from kit.clients.transactions import SMALL
 from kit.servers.daemon import running
 from kit.servers.kafka import running as kafka_running
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.schema_decoder import DecodeCursor, get_reader
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.generic_codec import DecodeCursor, get_reader
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -23,7 +23,7 @@ from kit.workloads.replay_kills import (
 )
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.heads import read_head
+from tierd.remote.format.heads import read_head
 
 pytestmark = pytest.mark.kafka
 SMALL = {"internal_segment_bytes": 20_000, "file_delete_delay_ms": 2_000}

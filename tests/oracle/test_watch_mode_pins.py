@@ -19,7 +19,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import log_file
 from tierd.storage.format.records import iter_records
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.watch.log_dirs.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.watch.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.watch.model.replicas import PinnedSegments, Replica
 from tierd.watch.pins.pin_directory import HardLinkHolder, check_hard_links
 from tierd.watch.pins.pin_store import PinStore

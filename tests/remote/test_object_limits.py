@@ -10,18 +10,18 @@ from kit.fakes.memory_store import MemoryStore
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote import object_limits
-from tierd.remote.metadata import json_lines
-from tierd.remote.metadata.acl_quota_files import parse_access
-from tierd.remote.metadata.group_offset_files import parse_groups
-from tierd.remote.metadata.head_pages import Page, parse_page
-from tierd.remote.metadata.heads import HEAD
-from tierd.remote.metadata.json_document import DocumentCodec
-from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote import object_keys
+from tierd.remote.format import documents
+from tierd.remote.format.acl_quota_files import parse_access
+from tierd.remote.format.documents import DocumentCodec
+from tierd.remote.format.group_offsets import parse_groups
+from tierd.remote.format.head_pages import Page, parse_page
+from tierd.remote.format.heads import HEAD
+from tierd.remote.format.kafka_snapshots import parse_kafka_topics
+from tierd.remote.format.segment.chunk_index import MAX_CHUNKS
+from tierd.remote.format.segment.manifest import parse_manifest
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series
-from tierd.remote.segment.chunk_index import MAX_CHUNKS
-from tierd.remote.segment.manifest import parse_manifest
 
 MIB = 1 << 20
 ID = Uuid(b"\1" * 16)
@@ -41,9 +41,9 @@ def test_every_kind_of_metadata_object_has_a_limit_and_records_have_none():
         **{KEYS.numbered(series, 1, 1): 256 for series in Series},
         **{KEYS.kafka_snapshot(series, 1): 256 for series in KafkaSeries},
     }
-    assert {key: object_limits.size_limit_bytes(key) / MIB for key in limits_mib} == limits_mib
-    assert object_limits.size_limit_bytes(KEYS.segment(SEGMENT, ObjectKind.LOG)) is None
-    assert 2 * (4 * MAX_CHUNKS * 4 / 3) < object_limits.MAX_MANIFEST_BYTES
+    assert {key: object_keys.size_limit_bytes(key) / MIB for key in limits_mib} == limits_mib
+    assert object_keys.size_limit_bytes(KEYS.segment(SEGMENT, ObjectKind.LOG)) is None
+    assert 2 * (4 * MAX_CHUNKS * 4 / 3) < object_keys.MAX_MANIFEST_BYTES
 
 
 @pytest.mark.parametrize("parse", [HEAD.parse, parse_manifest])
@@ -119,14 +119,14 @@ def test_writer_refuses_exactly_what_the_reader_refuses(monkeypatch):
     roomy.put(store, "key", TOPIC)
     assert roomy.get(store, "key")[0] == TOPIC
 
-    monkeypatch.setattr(json_lines, "MAX_DECOMPRESSED_BYTES", 30)
-    assert list(json_lines.read_lines(json_lines.write_lines([{}] * 10), "key")) == [{}] * 10
+    monkeypatch.setattr(documents, "MAX_DECOMPRESSED_BYTES", 30)
+    assert list(documents.read_lines(documents.write_lines([{}] * 10), "key")) == [{}] * 10
     with pytest.raises(LimitExceeded, match="cannot write"):
-        json_lines.write_lines([{}] * 11)
+        documents.write_lines([{}] * 11)
 
 
 def test_oversized_object_is_not_replaced_because_no_copy_can_be_kept(monkeypatch):
-    monkeypatch.setattr(object_limits, "MAX_DOCUMENT_BYTES", 1000)
+    monkeypatch.setattr(object_keys, "MAX_DOCUMENT_BYTES", 1000)
     store, key, kept = MemoryStore(FakeClock()), KEYS.topic_file("t", ID), []
     store.keep(key, bytes(1001), None)
     with pytest.raises(LimitExceeded, match="move it out of the bucket"):

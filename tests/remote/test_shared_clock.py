@@ -6,8 +6,7 @@ from email.utils import formatdate
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.remote.http.local_endpoint import is_on_this_host
-from tierd.remote.http.server_clock import ServerClock
+from tierd.remote.stores.http.retry import ServerClock, is_on_this_host
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.upload_data import verified_pieces
+from tierd.remote.store import verified_pieces
 
 REQUEST_TIMEOUT_MS = 2_000
 MAX_DELAY_S = 18

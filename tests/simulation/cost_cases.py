@@ -14,7 +14,7 @@ from simulation.programs import Node
 from simulation.source_client import Network, connect_source
 from simulation.watch_scenario import Watcher
 from tierd.config.model import RemoteSettings
-from tierd.tiering.admin.request_forecast import RequestModel
+from tierd.tiering.costs.forecast import RequestModel
 
 _MONTH_S = 30 * 86_400
 _COUNTED_S = 60

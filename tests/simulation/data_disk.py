@@ -8,7 +8,7 @@ from simulation import power_cuts
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.power_cuts import JOURNAL_PREFIX
-from tierd.base.disk import fsync_each
+from tierd.base.files import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.upload.segment_uploader import SegmentUploader
 

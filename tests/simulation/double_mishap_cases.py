@@ -9,8 +9,8 @@ from simulation.kernel import Violation, kernel
 from simulation.own_scenario import Scenario, Transaction, list_quarantined
 from simulation.snapshots import Snapshot, remove
 from simulation.wal.setup import INTERVAL, without_wal
-from tierd.broker.transactions.marker_writer import MarkerWriter
-from tierd.wire.errors import ErrorCode
+from tierd.broker.transactions.markers import MarkerWriter
+from tierd.protocol.codes import ErrorCode
 
 _PLACE = "t", 0
 
@@ -373,7 +373,7 @@ def directory_is_lost_while_the_wal_has_a_backlog_of_it(case):
         if operation == "put" and key.endswith(".wal"):
             kernel.call_later(1e-4, node.crash)
 
-    with patch("tierd.broker.wal.backlog.OVERDUE_BYTES", 400):
+    with patch("tierd.broker.wal.cursor.OVERDUE_BYTES", 400):
         case.bucket.unreachable.add(node.name)
         for _ in range(8):
             _commit_transaction(case)

@@ -7,7 +7,7 @@ from watchdog.events import DirCreatedEvent, FileCreatedEvent
 from simulation.kafka.admin import AdminClient
 from simulation.kernel import kernel
 from tierd.kafka_client import admin
-from tierd.watch.log_dirs import inotify_trigger
+from tierd.watch import log_dir_scanner
 
 
 def connect(cluster, wait, *, has_inotify):
@@ -19,7 +19,7 @@ def connect(cluster, wait, *, has_inotify):
         return AdminClient(cluster, int(servers.rpartition(":")[2]), wait, bootstrap)
 
     admin.AdminClient = create_client
-    inotify_trigger.Observer = lambda: _Observer(cluster if has_inotify else None)
+    log_dir_scanner.Observer = lambda: _Observer(cluster if has_inotify else None)
 
 
 class _Observer:

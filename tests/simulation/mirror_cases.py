@@ -13,7 +13,7 @@ from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 from simulation.wal.setup import without_wal
 from simulation.watch_cases import change_routinely
-from tierd.remote.metadata.node_reports import NODE
+from tierd.remote.format.node_reports import NODE
 
 _DAY_MS = 86_400_000
 _SETTINGS = {

@@ -11,7 +11,7 @@ from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.source_client import SourceClient
 from tierd.base.ids import NO_ID, Uuid
-from tierd.mirror import topic_plan
+from tierd.mirror import topic_identity
 
 
 @dataclass
@@ -29,7 +29,7 @@ class Upgrade:
     @classmethod
     def prepare(cls, cluster):
         ids = {topic.name.encode(): Uuid.parse(topic.id) for topic in cluster.topics}
-        topic_plan.hash_id = lambda seed: ids[seed.split()[0]]
+        topic_identity.hash_id = lambda seed: ids[seed.split()[0]]
         return cls(set(cluster.brokers), {topic_id: Uuid(topic_id.raw[::-1]) for topic_id in ids.values()})
 
     def report_id(self, broker_id, model_id):

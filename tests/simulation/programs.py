@@ -23,16 +23,17 @@ from kit.document_schemas import build_document_schemas
 from simulation import printed_notes
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
-from tierd.archive.records import batch_decoder, moved_keys
-from tierd.archive.wal.view import builder as wal_view
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
 from tierd.daemon.startup import power_failure
 from tierd.kafka_client import admin
 from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, OffsetFetchEntry
-from tierd.remote import store_factory
-from tierd.storage.fs import runtime_directory
+from tierd.query.latest import key_scan
+from tierd.query.records import batch_decoder
+from tierd.reader.wal import view as wal_view
+from tierd.remote.stores import factory
+from tierd.storage.fs import temporary_directories
 
 _EXIT_FATAL = 70
 _KAFKA_APIS = (
@@ -63,14 +64,14 @@ def install():
     admin.KafkaAdmin._open_offset_client = lambda _: None  # the simulated admin client lists the offsets
     ClusterRequests.list_groups = lambda _: GroupListing({})
     ClusterRequests.describe_acls = ClusterRequests.describe_quotas = ClusterRequests.describe_users = lambda _: []
-    store_factory.FileStore = Client
-    runtime_directory.open_runtime_directory = lambda: _hosts[kernel.task.process].runtime
+    factory.FileStore = Client
+    temporary_directories.open_runtime_directory = lambda: _hosts[kernel.task.process].runtime
     power_failure.read_boot_id = lambda: _hosts[kernel.task.process].boot_id
     Acceptor.open = _listen
     Acceptor.close = _stop_listening
     asyncio.create_subprocess_exec = _start_child
     # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.
-    wal_view.choose_scratch_parent = moved_keys.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
+    wal_view.choose_scratch_parent = key_scan.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
     batch_decoder._THREADS = 2  # a run must not depend on the machine
     batch_decoder._pool = _once_per_process(batch_decoder._pool.__wrapped__)
 

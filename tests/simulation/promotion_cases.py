@@ -15,8 +15,8 @@ from simulation.thresholds import lower_for_promotion
 from simulation.wal.setup import without_wal
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.daemon import registry_state
+from tierd.recovery.promotion import procedure
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.tools.restore.in_place import procedure, truncation
 
 _GROUP = GroupCommits.GROUPS[0]
 
@@ -184,7 +184,7 @@ def promotion_is_interrupted_at_each_step_of_the_cut(rng, root):
     steps = [
         (procedure, "build_record"),
         (procedure, "truncate_logs"),
-        (truncation, "_delete_kept_segments"),
+        (procedure, "_delete_kept_segments"),
         (LogDirectory, "remove"),
         (procedure, "read_wal_tail"),
     ]
@@ -210,7 +210,7 @@ def promotion_lists_only_the_end_of_a_long_partition(rng, root):
     case.mirror.command("copy", "--wait", "--roll", "--timeout", "5s")
     keys = _read_keys(case, "t")
     case.mirror.wipe()
-    with patch.object(truncation, "_delete_kept_segments", side_effect=StartRefused("interrupted")) as delete:
+    with patch.object(procedure, "_delete_kept_segments", side_effect=StartRefused("interrupted")) as delete:
         assert not case.promote("--recover", "--take-over")
     assert [call.args[2] for call in delete.mock_calls if call.args[1].topic == "t"] == [9]
     assert case.promote("--recover", "--take-over"), case.mirror.daemon.err

@@ -8,7 +8,7 @@ from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.programs import command
 from simulation.reads.cuts import is_in_doubt
-from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
+from tierd.tiering.snapshots.metadata_client import MetadataClient, Unreadable
 
 _EXIT_PINNED = 3
 _TOPIC = "app-sums-repartition"

@@ -16,7 +16,7 @@ from simulation.programs import command
 from simulation.reports import Reports
 from tierd.api import open_archive
 from tierd.base.errors import StartRefused, TierdError, UsageError
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 FAILED = "failed"
 """The kind of the offsets that a reader has not reached because of an error."""

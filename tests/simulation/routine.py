@@ -22,7 +22,7 @@ _EVENT_INTERVAL_S = max(40, _DURATION_S / 300)
 """A long run has about 300 events, because each deleted topic makes the rest of it slower."""
 _MARGIN_MS = 300_000
 """What the manual allows a recovery point in addition to its interval."""
-_EXPECTED_WARNINGS = ("tierd.tiering.core.unverified_recorder",)
+_EXPECTED_WARNINGS = ("tierd.tiering.context.tierer_context",)
 """The last seconds of a topic that is deleted under load cannot be verified."""
 _MAX_PARTITIONS = 4
 

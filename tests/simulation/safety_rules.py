@@ -14,10 +14,9 @@ from unittest import mock
 applied = set()
 disabled = set()
 
-_OWNERSHIP = "tierd.tiering.core.claim_ownership:BucketClaimOwnership"
-_LEADER = "tierd.watch.leader.leader_ownership:LeaderOwnership"
-_STARTUP = "tierd.tiering.startup"
-_OVERLAPS = "tierd.archive.catalog.overlap_resolution"
+_OWNERSHIP = "tierd.tiering.context.claim_ownership:BucketClaimOwnership"
+_LEADER = "tierd.watch.leader.leader_takeover:LeaderOwnership"
+_OVERLAPS = "tierd.reader.catalog.overlap_resolution"
 
 
 def _enforce(rule):
@@ -107,13 +106,13 @@ def _put_head_conditionally(rule, real, codec, *words, **conditions):
     try:
         return real(codec, *words, **conditions)
     except pkgutil.resolve_name("tierd.remote.errors:PreconditionFailed"):
-        if codec is not pkgutil.resolve_name("tierd.remote.metadata.heads:HEAD") or _enforce(rule):
+        if codec is not pkgutil.resolve_name("tierd.remote.format.heads:HEAD") or _enforce(rule):
             raise
         return real(codec, *words)
 
 
 def _fill_everything(head, archived, epochs, span, **_):
-    return pkgutil.resolve_name("tierd.watch.repair.fill_plan:FillPlan")(span[1])
+    return pkgutil.resolve_name("tierd.watch.repair.pin_destinations:FillPlan")(span[1])
 
 
 def _trust_any_leader(replicas, reported):
@@ -173,7 +172,7 @@ def _sample_position(item):
 def _trust_last_timestamp(inventory, topic, number):
     """Release 0.2.0 took an archive to be complete up to the time of its last segment."""
     part = pkgutil.resolve_name("tierd.base.ids:PartitionId")(topic.topic_id, number)
-    end_ms = pkgutil.resolve_name("tierd.archive.inventory.archive_end:find_end_ms")(inventory, topic, number)
+    end_ms = pkgutil.resolve_name("tierd.reader.inventory.archive_end:find_end_ms")(inventory, topic, number)
     last = inventory.catalog.last(part)
     return end_ms if last is None else max(end_ms, last.remote.view.age_anchor_ms)
 
@@ -193,7 +192,7 @@ def _check_claim_after_upload(rule, real, writer, cut):
 
 
 def _ignore_wal(catalog, request, tail, *_, **__):
-    return pkgutil.resolve_name(f"{_STARTUP}.wal_comparison:WalComparison")(tail=tail)
+    return pkgutil.resolve_name("tierd.tiering.startup.wal_comparison:WalComparison")(tail=tail)
 
 
 def _list_wal_holds(rule, real, *words):
@@ -215,16 +214,18 @@ RULES = {
     "overlap-accepted-gap": decision(_OVERLAPS, "is_in_accepted_gap", otherwise=False),
     "overlap-erased": overlap_rule("is_erased"),
     "overlap-ranking": overlap_rule("rank_segment", lambda segment, _: segment.remote.segment_id),
-    "head-epoch": decision("tierd.remote.metadata.heads", "_fences", otherwise=False),
-    "head-if-match": wrapping("tierd.remote.metadata.json_document:DocumentCodec", "put", _put_head_conditionally),
-    "own-fence": decision(f"{_STARTUP}.claim_acquirer", "needs_fence", otherwise=False),
-    "own-fence-wait": wrapping(f"{_STARTUP}.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _run_step),
-    "own-foreign-claim": refusal(f"{_STARTUP}.bucket_reconciler", "check_owner", "tierd.base.errors:StartRefused"),
-    "own-pending-claim": decision(f"{_STARTUP}.claim_acquirer", "find_claim_conflict", otherwise=None),
-    "own-divergence": decision(f"{_STARTUP}.bucket_reconciler", "find_diverged", otherwise={}),
-    "own-lost-marker": decision(f"{_STARTUP}.bucket_reconciler", "find_lost_markers", otherwise={}),
+    "head-epoch": decision("tierd.remote.format.heads", "_fences", otherwise=False),
+    "head-if-match": wrapping("tierd.remote.format.documents:DocumentCodec", "put", _put_head_conditionally),
+    "own-fence": decision("tierd.tiering.fencing.claim_acquirer", "needs_fence", otherwise=False),
+    "own-fence-wait": wrapping("tierd.tiering.fencing.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _run_step),
+    "own-foreign-claim": refusal(
+        "tierd.tiering.startup.bucket_reconciler", "check_owner", "tierd.base.errors:StartRefused"
+    ),
+    "own-pending-claim": decision("tierd.tiering.fencing.claim_acquirer", "find_claim_conflict", otherwise=None),
+    "own-divergence": decision("tierd.tiering.startup.bucket_reconciler", "find_diverged", otherwise={}),
+    "own-lost-marker": decision("tierd.tiering.startup.bucket_reconciler", "find_lost_markers", otherwise={}),
     "own-lower-end-offset": correction(
-        f"{_STARTUP}.bucket_reconciler:BucketReconciler",
+        "tierd.tiering.startup.bucket_reconciler:BucketReconciler",
         "_lower_end_offsets",
         lambda reconciler, _: reconciler.catalog.partitions(),
     ),
@@ -237,8 +238,8 @@ RULES = {
     "own-before-report": ownership_check("backlog_reports"),
     "own-before-sweep": ownership_check("sweeper"),
     "own-before-erase": ownership_check("own_eraser"),
-    "note-archive-end": decision("tierd.archive.records.not_covered", "find_end_ms", otherwise=2**42),
-    "note-proven-end": decision("tierd.archive.records.not_covered", "find_end_ms", otherwise=_trust_last_timestamp),
+    "note-archive-end": decision("tierd.query.records.not_covered", "find_end_ms", otherwise=2**42),
+    "note-proven-end": decision("tierd.query.records.not_covered", "find_end_ms", otherwise=_trust_last_timestamp),
     "watch-head-incarnation": decision(_LEADER, "_is_foreign", otherwise=False),
     "watch-before-manifest": fencing_check(_LEADER, "require_can_commit"),
     "watch-topic-file": decision(_LEADER, "is_current_leader", otherwise=True),
@@ -258,27 +259,27 @@ RULES = {
     "mirror-truncation": wrapping("tierd.mirror.continuity:ContinuityCheck", "find_position", _stop_after_truncation),
     "mirror-gap": correction("tierd.storage.state.offset_gaps:GapTracker", "_lose", lambda gaps, _: gaps._current),
     "mirror-aborted-list": wrapping("tierd.storage.log.mirror_appender", "_classify", _classify_by_aborted_list),
-    "mirror-removed-markers": decision("tierd.storage.log.missing_markers", "_find_doubtful", otherwise=lambda *_: []),
+    "mirror-removed-markers": decision("tierd.storage.log.mirror_appender", "_find_doubtful", otherwise=lambda *_: []),
     "mirror-before-retiring": wrapping(
         "tierd.broker.topics.mirror_mode:MirroredLogs", "_close_for_upload", _upload_before_retiring
     ),
     "mirror-empty-response": wrapping(
         "tierd.mirror.compared_logs:LeaderLog", "_is_empty_response_final", _doubt_empty_response
     ),
-    "mirror-census": wrapping("tierd.mirror.broker_census:BrokerCensus", "find_disagreement", _confirm_brokers),
+    "mirror-census": wrapping("tierd.mirror.source:BrokerCensus", "find_disagreement", _confirm_brokers),
     "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadScheduler", "_publish_losses", _publish_losses),
     "mirror-first-offset": wrapping("tierd.storage.log.mirror_appender:MirrorAppender", "append", _append_from_start),
-    "mirror-listed-partitions": wrapping("tierd.tierer.mirror_reporter", "_describe_topic", _describe_unlisted),
+    "mirror-listed-partitions": wrapping("tierd.daemon.mirroring", "_describe_topic", _describe_unlisted),
     "compacted-retention": decision("tierd.config.topic_precedence:TopicDefaults", "list_general_limits", otherwise=[]),
     "exact-offsets": decision(
-        "tierd.tools.restore.cut.consistent.cut_planner",
+        "tierd.recovery.restore.cut.consistent",
         "find_exact_offsets",
         otherwise=lambda polled, *_: (polled, ()),
     ),
-    "mirror-high-watermark": decision("tierd.tierer.mirror_reporter", "_sample", otherwise=_sample_position),
-    "as-of-erasures": decision("tierd.remote.as_of.head_view:HeadView", "build", otherwise=None),
+    "mirror-high-watermark": decision("tierd.daemon.mirroring", "_sample", otherwise=_sample_position),
+    "as-of-erasures": decision("tierd.remote.stores.as_of.head_view:HeadView", "build", otherwise=None),
     "as-of-completeness": refusal(
-        "tierd.remote.as_of.completeness:CompletenessCheck", "check", "tierd.remote.errors:HistoryUnavailable"
+        "tierd.remote.stores.as_of.completeness:CompletenessCheck", "check", "tierd.remote.errors:HistoryUnavailable"
     ),
     "advice-before-damage": wrapping("tierd.cli.common.damage_report", "suggest_command", _suggest_time_before_damage),
     "purge-keeps-damage": decision("tierd.tiering.sweep.old_versions", "_find_overlap", otherwise=None),
@@ -286,12 +287,12 @@ RULES = {
     "wal-claim-check": wrapping("tierd.tiering.wal.writer:WalWriter", "write", _check_claim_after_upload),
     "wal-flush": wrapping("tierd.broker.wal.cutter:WalCutter", "_flush", _run_step),
     "wal-coverage": wrapping("tierd.tiering.wal.release_policy:ReleasePolicy", "iter_holds", _list_wal_holds),
-    "wal-void": decision("tierd.archive.wal.tail", "is_void", otherwise=False),
-    "wal-unknown-end": wrapping("tierd.archive.wal.plan", "read_wal_tail", _find_unknown_end),
-    "wal-recovery": decision(f"{_STARTUP}.bucket_reconciler", "compare_wal", otherwise=_ignore_wal),
-    "wal-commit": wrapping("tierd.broker.transactions.cut_rules:BucketTransactions", "confirm", _run_step),
-    "wal-before-segment": decision("tierd.tiering.core.upload_policy", "_wait_for_cut", otherwise=None),
-    "wal-erasure": decision("tierd.tiering.erase.wal_objects:WalObjects", "find_current", otherwise=[]),
+    "wal-void": decision("tierd.reader.wal.tail", "is_void", otherwise=False),
+    "wal-unknown-end": wrapping("tierd.reader.wal.plan", "read_wal_tail", _find_unknown_end),
+    "wal-recovery": decision("tierd.tiering.startup.bucket_reconciler", "compare_wal", otherwise=_ignore_wal),
+    "wal-commit": wrapping("tierd.broker.transactions.markers:BucketTransactions", "confirm", _run_step),
+    "wal-before-segment": decision("tierd.tiering.upload.policy", "_wait_for_cut", otherwise=None),
+    "wal-erasure": decision("tierd.tiering.erase.wal_eraser:WalObjects", "find_current", otherwise=[]),
 }
 
 

@@ -8,6 +8,7 @@ from itertools import islice
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from tierd.base.ids import NO_ID, Uuid
+from tierd.daemon import mirroring
 from tierd.kafka_client import batch_client
 from tierd.kafka_client.source_cluster import (
     AbortedTransaction,
@@ -21,8 +22,8 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     TopicMetadata,
 )
-from tierd.mirror import early_roll, fetch_limits, lane_policy
-from tierd.mirror.topic_plan import _history_ids
+from tierd.mirror import fetch_limits
+from tierd.mirror.topic_identity import _history_ids
 
 _OFFSET_OUT_OF_RANGE, _UNKNOWN_TOPIC, _LEADER_NOT_AVAILABLE, _NOT_LEADER = 1, 3, 5, 6
 _FENCED_LEADER_EPOCH, _UNKNOWN_LEADER_EPOCH, _OFFSET_NOT_AVAILABLE, _UNKNOWN_TOPIC_ID = 74, 75, 78, 100
@@ -75,8 +76,8 @@ class Network:
 
 def connect_source(cluster, network, rng):
     batch_client.BatchClient = lambda _: SourceClient(cluster, network, rng)
-    lane_policy._MIN_MEASURED_BYTES = 1
-    early_roll._MIN_TOTAL_LAG_OFFSETS = early_roll._MIN_FETCHED_BYTES = early_roll._MIN_UNFINISHED_BYTES = 1
+    fetch_limits._MIN_MEASURED_BYTES = 1
+    mirroring._MIN_TOTAL_LAG_OFFSETS = mirroring._MIN_FETCHED_BYTES = mirroring._MIN_UNFINISHED_BYTES = 1
     fetch_limits._read_cpu_ms = lambda: 0
 
 

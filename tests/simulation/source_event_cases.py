@@ -1,4 +1,4 @@
-"""One table of events in Kafka, run against a mirror and against watch mode (`tierd.tiering.model.source_rules`)."""
+"""One table of events in Kafka, run against a mirror and against watch mode (`source_rules.py`)."""
 
 import math
 from functools import partial

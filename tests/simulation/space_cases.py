@@ -8,9 +8,9 @@ from simulation.data_disk import DataDisk
 from simulation.kernel import kernel
 from simulation.wal import recoveries
 from simulation.wal.clients import INPUT
-from tierd.broker.maintenance import space_policy
+from tierd.broker.maintenance import space_keeper
 from tierd.storage.fs import ballast
-from tierd.tiering.wal import object_uploader, range_reader
+from tierd.tiering.wal import object_uploader
 
 _CAPACITY_BYTES = 4_000
 _RESERVE_BYTES = 1_000
@@ -20,7 +20,7 @@ _PLACE = ("t-plain", 0)
 
 
 def _lower_sizes():
-    space_policy.MIN_ROLL_BYTES = 200
+    space_keeper.MIN_ROLL_BYTES = 200
     ballast.BALLAST_BYTES = 100  # The reserve is at least as large.
 
 
@@ -80,8 +80,8 @@ def space_spares_the_files_of_a_slow_cut(rng, root):
 
     def read_late(ranges, chunk_bytes):
         kernel.sleep(4)
-        errors.append(range_reader.find_read_error(ranges))
-        return range_reader.read_chunks(ranges, chunk_bytes)
+        errors.append(object_uploader.find_read_error(ranges))
+        return object_uploader.read_chunks(ranges, chunk_bytes)
 
     with patch.object(object_uploader, "read_chunks", read_late):
         assert _produce(case, 60, pause_s=0.6) == 0

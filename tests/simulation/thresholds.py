@@ -7,74 +7,74 @@ from collections import Counter
 from dataclasses import replace
 
 from simulation.kernel import kernel
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory import scan_depth
-from tierd.tiering.core.owned_pages import OwnedPages
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory import partition_scanner
+from tierd.tiering.context.tierer_context import OwnedPages
 from tierd.tiering.wal import object_uploader
 
 _SMALL_VALUES = {
-    "remote.metadata.head_pages.MAX_PAGE_ENTRIES": (2, 3, 5, 12),
-    "remote.metadata.head_pages.MAX_HEAD_ENTRIES": (1, 2, 3),
-    "archive.catalog.segment_totals._BLOCK_ROWS": (1, 3),
-    "archive.inventory.object_lister._FEW_PARTITIONS": (0,),
-    "archive.inventory.object_lister._MAX_CHUNK_OBJECTS": (7, 40),
-    "archive.inventory.scan_schedule._BATCH_SEGMENTS": (1, 30),
-    "archive.inventory.segment_list.KEPT_SEGMENTS": (2, 6),
-    "archive.inventory.segment_list._FIRST_WINDOW_SEGMENTS": (1, 3),
-    "archive.inventory.segment_list._MAX_BRIDGED_SEGMENTS": (0, 1),
-    "archive.inventory.segment_table._BLOCK_ROWS": (1, 3),
-    "archive.listing.partition_windows.WINDOW_SEGMENTS": (1, 2, 5),
-    "archive.listing.request_plan.PAGE_SEGMENTS": (2, 5),
-    "archive.key_index.excluded_ranges._SEEK_BYTES": (1,),
-    "archive.records.batch_builder._SMALL_BYTES": ({0: 1}, {0: 90}, {0: 4_096}),
-    "archive.records.downloads._RANGE_BYTES": (100, 500),
-    "archive.records.interleaved_read._ALL_PIECES_BYTES": (1,),
-    "archive.records.interleaved_read._MIN_PIECE_BYTES": (80,),
-    "archive.records.interleaved_read._MIN_PIECE_ENTRIES": (0,),
-    "archive.records.interleaved_read._ALL_PLANNED_STEPS": (2,),
-    "archive.records.pieces._LARGE_BYTES": (1,),
-    "archive.records.pieces._FIRST_PIECE_BYTES": (1, 150),
-    "archive.records.pieces._MAX_ROUND_PIECES": (1, 3),
-    "archive.records.segment_indexes._UNINDEXED_BYTES": (0,),
-    "archive.records.time_merge._POOL_BYTES": (1, 1_000),
-    "archive.records.time_merge._MEMORY_BYTES": (1, 2_000),
-    "archive.records.transactions._INDEXES_AHEAD": (1,),
-    "archive.segments.log_stream.RANGE_BYTES": (100, 500),
-    "archive.verify.packed_segments._PLAIN_SEGMENTS": (0, 3),
+    "remote.format.head_pages.MAX_PAGE_ENTRIES": (2, 3, 5, 12),
+    "remote.format.head_pages.MAX_HEAD_ENTRIES": (1, 2, 3),
+    "reader.catalog.segment_totals._BLOCK_ROWS": (1, 3),
+    "reader.inventory.archived_topics._FEW_PARTITIONS": (0,),
+    "reader.inventory.archived_topics._MAX_CHUNK_OBJECTS": (7, 40),
+    "reader.inventory.bucket_poller._BATCH_SEGMENTS": (1, 30),
+    "reader.inventory.segment_list.KEPT_SEGMENTS": (2, 6),
+    "reader.inventory.segment_list._FIRST_WINDOW_SEGMENTS": (1, 3),
+    "reader.inventory.segment_list._MAX_BRIDGED_SEGMENTS": (0, 1),
+    "reader.inventory.segment_list._BLOCK_ROWS": (1, 3),
+    "reader.listing.partition_windows.WINDOW_SEGMENTS": (1, 2, 5),
+    "reader.listing.folders.PAGE_SEGMENTS": (2, 5),
+    "reader.key_index._SEEK_BYTES": (1,),
+    "query.records.batch_builder._SMALL_BYTES": ({0: 1}, {0: 90}, {0: 4_096}),
+    "query.records.downloads._RANGE_BYTES": (100, 500),
+    "query.records.interleaved_read._ALL_PIECES_BYTES": (1,),
+    "query.records.interleaved_read._MIN_PIECE_BYTES": (80,),
+    "query.records.interleaved_read._MIN_PIECE_ENTRIES": (0,),
+    "query.records.interleaved_read._ALL_PLANNED_STEPS": (2,),
+    "query.records.pieces._LARGE_BYTES": (1,),
+    "query.records.pieces._FIRST_PIECE_BYTES": (1, 150),
+    "query.records.pieces._MAX_ROUND_PIECES": (1, 3),
+    "query.records.downloads._UNINDEXED_BYTES": (0,),
+    "query.records.time_order._POOL_BYTES": (1, 1_000),
+    "query.records.time_order._MEMORY_BYTES": (1, 2_000),
+    "query.records.transactions._INDEXES_AHEAD": (1,),
+    "reader.segments.log_stream.RANGE_BYTES": (100, 500),
+    "reader.verify.partition_check._PLAIN_SEGMENTS": (0, 3),
     "storage.log.mirror_appender._MIN_PRUNED_ENTRIES": (0, 1),
     "storage.segment.log_reader._MAX_SPANS": (1, 2),
     "storage.segment.log_reader._WINDOW_BYTES": (100, 300),
-    "tiering.commit_history.commit_archiver.MAX_UNWRITTEN_ROWS": (10, 50),
-    "tiering.commit_history.history_writer.MAX_FILES_PER_CHECKPOINT": (2, 5, 20),
-    "tiering.commit_history.history_writer.MIN_ROWS_PER_CHECKPOINT": (1, 100),
-    "tiering.commit_history.source.PARTITION_READ_BYTES": (400, 2_000),
-    "tiering.metadata.replaced_pages.REPLACED_PAGE_DELAY_MS": (0,),
-    "tools.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100, 10_000),
-    "tools.export.dated_files._MAX_HELD_BYTES": (1, 10_000),
-    "tools.replay.partition_queues._FULL_BATCHES": (1, 2),
-    "tools.replay.partition_queues._FULL_BYTES": (1,),
-    "tools.replay.topic_writer._MAX_CHECKPOINT_ENTRIES": (3, 8),
-    "tools.replay.topic_writer._MAX_STORED_ENTRIES": (1,),
-    "tools.replay.topic_writer._MIN_PARTITION_ENTRIES": (4, 10),
-    "tools.replay.topic_writer._MAX_TOMBSTONES": (2,),
-    "tools.replay.writer._COMMIT_INTERVAL_MS": (30, 300),
+    "tiering.snapshots.commit_archiver.MAX_UNWRITTEN_ROWS": (10, 50),
+    "tiering.snapshots.commit_archiver.MAX_FILES_PER_CHECKPOINT": (2, 5, 20),
+    "tiering.snapshots.commit_archiver.MIN_ROWS_PER_CHECKPOINT": (1, 100),
+    "tiering.snapshots.commit_source.PARTITION_READ_BYTES": (400, 2_000),
+    "tiering.upload.head_writer.REPLACED_PAGE_DELAY_MS": (0,),
+    "query.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100, 10_000),
+    "query.export.exporter._MAX_HELD_BYTES": (1, 10_000),
+    "recovery.replay.topic_writer._FULL_BATCHES": (1, 2),
+    "recovery.replay.topic_writer._FULL_BYTES": (1,),
+    "recovery.replay.topic_writer._MAX_CHECKPOINT_ENTRIES": (3, 8),
+    "recovery.replay.topic_writer._MAX_STORED_ENTRIES": (1,),
+    "recovery.replay.topic_writer._MIN_PARTITION_ENTRIES": (4, 10),
+    "recovery.replay.topic_writer._MAX_TOMBSTONES": (2,),
+    "recovery.replay.writer._COMMIT_INTERVAL_MS": (30, 300),
 }
 _SMALL_KEY_SCAN_VALUES = {
-    "archive.records.key_table._MEMORY_BYTES": (1, 400),
-    "archive.records.hash_files._FILE_BITS": (1, 2),
-    "archive.records.shared_keys._MAX_HASHES": (20, 100),
-    "archive.records.key_table._CHUNK_OFFSETS": (1, 3),
-    "archive.records.offset_file._MEMORY_BYTES": (1, 40),
+    "query.latest.key_scan._MEMORY_BYTES": (1, 400),
+    "query.latest.hash_files._FILE_BITS": (1, 2),
+    "query.latest.shared_keys._MAX_HASHES": (20, 100),
+    "query.latest.key_scan._CHUNK_OFFSETS": (1, 3),
+    "query.records.offset_file._MEMORY_BYTES": (1, 40),
 }
 _SMALL_MAINTENANCE_VALUES = {
-    "archive.catalog.segment_scans._BATCH_ROWS": (1, 3),
+    "reader.catalog.segment_scans._BATCH_ROWS": (1, 3),
     "tiering.repair.checker._STARTUP_SEGMENTS": (0, 10, 5_000),
     "tiering.repair.listings.WINDOW_SEGMENTS": (1, 4),
     "tiering.retention.manager._STEP_SEGMENTS": (1, 3),
     "tiering.retention.remote_deleter._FIRST_WINDOW_SEGMENTS": (1, 2),
     "tiering.retention.remote_deleter._WINDOW_SEGMENTS": (2, 5),
     "tiering.retention.remote_deleter._ROUND_SEGMENTS": (1, 8),
-    "tiering.sweep.listing_windows.WINDOW_KEYS": (1, 10, 50),
+    "tiering.sweep.passes.WINDOW_KEYS": (1, 10, 50),
 }
 _SMALL_JOURNAL_VALUES = {
     "broker.maintenance.group_commit.MAX_ENTRY_BYTES": (250, 600),
@@ -86,18 +86,18 @@ _SMALL_JOURNAL_VALUES = {
     "storage.logdir.commit_journal._SLACK_BYTES": (128,),
 }
 _SMALL_WAL_VALUES = {
-    "archive.wal.conversion.SEGMENT_BYTES": (200, 1_000),
-    "archive.wal.conversion._BUFFER_BYTES": (1, 500),
-    "archive.wal.downloads._FRONT_BYTES": (100, 700),
-    "archive.wal.downloads._SMALL_OBJECT_BYTES": (0,),
-    "archive.wal.downloads.PIECE_BYTES": (300, 1_000),
-    "archive.wal.segment_indexer._INDEX_INTERVAL_BYTES": (1, 150),
-    "archive.wal.spool._UNBUFFERED_BYTES": (1, 200),
-    "archive.wal.stored_logs._MANY_PARTITIONS": (0,),
-    "broker.wal.backlog.OVERDUE_BYTES": (300, 2_000),
-    "broker.wal.backlog.MIN_SEGMENT_BYTES": (1, 400),
-    "broker.wal.backlog._CATCH_UP_ROLL_MS": (2_000,),
-    "remote.wal.chunks.CHUNK_BYTES": (150, 1_000),
+    "reader.wal.conversion.SEGMENT_BYTES": (200, 1_000),
+    "reader.wal.conversion._BUFFER_BYTES": (1, 500),
+    "reader.wal.downloads._FRONT_BYTES": (100, 700),
+    "reader.wal.downloads._SMALL_OBJECT_BYTES": (0,),
+    "reader.wal.downloads.PIECE_BYTES": (300, 1_000),
+    "reader.wal.segment_builder._INDEX_INTERVAL_BYTES": (1, 150),
+    "reader.wal.spool._UNBUFFERED_BYTES": (1, 200),
+    "reader.wal.stored_logs._MANY_PARTITIONS": (0,),
+    "broker.wal.cursor.OVERDUE_BYTES": (300, 2_000),
+    "broker.wal.cursor.MIN_SEGMENT_BYTES": (1, 400),
+    "broker.wal.cursor._CATCH_UP_ROLL_MS": (2_000,),
+    "remote.format.wal.objects.CHUNK_BYTES": (150, 1_000),
     "tiering.repair.wal_recovery._MIN_SPOOLED_BYTES": (1, 500),
     "tiering.repair.wal_recovery._SHARE_OF_FREE_SPACE": (0,),
     "tiering.wal.release_policy.GRACE_MS": (0, 5_000, 20_000),
@@ -122,20 +122,20 @@ def lower(rng):
     for path, values in _SMALL_VALUES.items():
         if rng.random() < 0.9:
             _replace(path, rng.choice(values))
-    _override("tierer.resources.reader_options", {k: rng.choice(v) for k, v in _SMALL_READER_OPTIONS.items()})
+    _override("daemon.tierer.process.reader_options", {k: rng.choice(v) for k, v in _SMALL_READER_OPTIONS.items()})
     _override("tiering.upload.log_object.StorageEncoding", {"chunk_bytes": rng.choice([128, 500])})
     for depth in (
-        scan_depth.FOR_READING,
-        scan_depth.FOR_LISTING,
-        scan_depth.FOR_SERVING,
-        scan_depth.FOR_TABLES,
+        partition_scanner.FOR_READING,
+        partition_scanner.FOR_LISTING,
+        partition_scanner.FOR_SERVING,
+        partition_scanner.FOR_TABLES,
     ):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
     for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES | _SMALL_MAINTENANCE_VALUES).items():
         _replace(path, rng.choice(values))
     _delay_page_loads(rng)
-    _replace("archive.catalog.page_windows.WINDOW_SEGMENTS", rng.choice([1, 2, 3]))
+    _replace("reader.catalog.segment_queries.WINDOW_SEGMENTS", rng.choice([1, 2, 3]))
 
 
 def _delay_page_loads(rng):
@@ -170,17 +170,17 @@ def lower_for_wal(rng):
 
 
 def lower_for_promotion():
-    _replace("remote.metadata.head_pages.MAX_PAGE_ENTRIES", 3)
-    _replace("remote.metadata.head_pages.MAX_HEAD_ENTRIES", 2)
-    _replace("tools.restore.in_place.planner.LOOK_BACK_MS", 60_000)
-    _replace("tools.restore.in_place.planner._EXPECTED_LAG_MS", 10_000)
-    object.__setattr__(scan_depth.FOR_READING, "partition_entries", 3)
+    _replace("remote.format.head_pages.MAX_PAGE_ENTRIES", 3)
+    _replace("remote.format.head_pages.MAX_HEAD_ENTRIES", 2)
+    _replace("recovery.promotion.planner.LOOK_BACK_MS", 60_000)
+    _replace("recovery.promotion.planner._EXPECTED_LAG_MS", 10_000)
+    object.__setattr__(partition_scanner.FOR_READING, "partition_entries", 3)
 
 
 def lower_scan_depth():
     """Make a daemon's scans list only the end of a partition with more than three segments."""
-    object.__setattr__(scan_depth.FOR_SERVING, "partition_entries", 3)
-    object.__setattr__(scan_depth.FOR_SERVING, "total_entries", 0)
+    object.__setattr__(partition_scanner.FOR_SERVING, "partition_entries", 3)
+    object.__setattr__(partition_scanner.FOR_SERVING, "total_entries", 0)
 
 
 def remove_wal_grace():

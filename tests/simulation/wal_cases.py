@@ -14,9 +14,9 @@ from simulation.wal.clients import INPUT
 from simulation.wal.setup import INTERVAL
 from tierd.base.errors import RemoteUnavailable
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.groups.shard import CoordinatorNotAvailable
 from tierd.broker.maintenance.housekeeping import Housekeeping
-from tierd.daemon.startup import discarded_transactions
+from tierd.daemon.startup import metadata_recovery
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
 
@@ -346,7 +346,7 @@ def wal_owner_crashes_between_a_discard_and_the_reset_of_its_groups(case):
     _commit_on_replaced_owner(case)
     case.clients.produce(case.b, _PLAIN)
     case.await_cut(case.b)
-    with patch.object(discarded_transactions, "reset_offsets", lambda *_: case.a.crash()):
+    with patch.object(metadata_recovery, "reset_offsets", lambda *_: case.a.crash()):
         case.take_over(case.a)
         assert not case.a.wait_until_ready()
     case.bring_back(case.a)

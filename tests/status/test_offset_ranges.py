@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.status.offset_ranges import find_offset_ranges
+from tierd.status.summary import find_offset_ranges
 
 ROW = {"log_start": 10, "local_start": 50, "copied_to": 70, "log_end": 90, "remote_bytes": 1, "gaps": []}
 ROW["remote_gaps"] = ROW["logged_to"] = None

@@ -5,8 +5,7 @@ from pathlib import Path
 
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.remote.status.notices import OpenNotice
-from tierd.status.problems import Problem
+from tierd.status.problems import OpenNotice, Problem
 
 
 def load_remote(url, *sets):

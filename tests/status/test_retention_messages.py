@@ -4,8 +4,7 @@ from dataclasses import asdict
 
 from kit.builders.status_documents import partition_row, status_document
 from tierd.cli.commands.status_text import Layout, format_overview
-from tierd.status.deleted_records import DeletedRecords, DeletionState
-from tierd.status.limit_changes import LimitChange, Limits, describe_limit_changes
+from tierd.status.retention import DeletedRecords, DeletionState, LimitChange, Limits, describe_limit_changes
 from tierd.status.summary import summarize
 
 

@@ -4,11 +4,10 @@ import pytest
 
 from kit.builders.status_documents import partition_row, status_document
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
+from tierd.daemon.http.page import Snapshot, View, render_page
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 from tierd.status.summary import summarize
 from tierd.status.text import shorten
-from tierd.web.page.render import render_page
-from tierd.web.page.view import Snapshot, View
 
 TOPICS = [partition_row(f"topic-{letter}", topic_id=letter) for letter in "abcdefghijklmnopqrstuv"]
 DEGRADED = {"status": "degraded", "reasons": ["x"]}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.status.source_expiry import Backlog, SourceRetention, find_expiry_risk
+from tierd.status.mirror_progress import Backlog, SourceRetention, find_expiry_risk
 
 HOUR_MS = 3_600_000
 BY_TIME, BY_SIZE = SourceRetention(retention_ms=10 * HOUR_MS), SourceRetention(retention_bytes=100_000)

@@ -1,7 +1,7 @@
 """The notes of `tierd status` on unverified ranges."""
 
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
-from tierd.remote.status.unverified import UnverifiedRange, UnverifiedReason
+from tierd.remote.format.notices import UnverifiedRange, UnverifiedReason
 from tierd.status.document import create_document, create_partition_row
 from tierd.status.summary import summarize
 

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from kit.builders.status_documents import partition_row, status_document
-from tierd.archive.inventory.wal_status import build_remote_row, build_stopped_row, list_tail_problems
-from tierd.archive.wal.tail import WalTail
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.inventory.wal_status import build_remote_row, build_stopped_row, list_tail_problems
+from tierd.reader.wal.tail import WalTail
+from tierd.remote.format.wal.objects import WalRecord
+from tierd.remote.format.wal.tables import PartitionState
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.record import WalRecord
-from tierd.remote.wal.tables import PartitionState
 from tierd.status.summary import summarize
 from tierd.status.wal import WalStatus
 from tierd.status.wal_report import build_running_row, find_wal_problem

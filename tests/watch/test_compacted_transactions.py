@@ -16,21 +16,21 @@ from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from simulation.kafka.cluster import Cluster, Transaction
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.records.events import MissingCause
-from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.remote.store_factory import open_store
+from tierd.query.records.events import MissingCause
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.verify.findings import Verdict
+from tierd.recovery.importing.staging import Workspace
+from tierd.remote.stores.factory import open_store
 from tierd.storage.format.file_names import snapshot_file
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.remote_reads.options import ReaderOptions
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.fetch.extents import ReaderOptions
+from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.upload import archive_history
-from tierd.tools.importing.staging import Workspace
 from tierd.watch.model.replicas import EndOffsets
 
 NAME, PRODUCER, DAY_MS = TopicPartition("kv", 0), 7, 86_400_000

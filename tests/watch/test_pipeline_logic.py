@@ -13,7 +13,7 @@ from tierd.watch.cluster.cluster_poller import EndOffsetCache
 from tierd.watch.leader.due_uploads import segment_spanning, uploadable_prefix
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, PinnedSegments, Placement, Replica
 from tierd.watch.partition_updates import PartitionUpdates, describe_replica
-from tierd.watch.reports.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
+from tierd.watch.reports.unacquired_status import PartitionBacklog, UploadRate, describe_backlog
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 HERE = Path("/kafka/orders-0")

@@ -18,12 +18,12 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.daemon.tierer import messages
+from tierd.daemon.tierer.watch import WatchModeHandlers
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tierer import messages
-from tierd.tierer.watch_handlers import WatchModeHandlers
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.watch import broker_state
-from tierd.watch.model.rounds import Depth, Round
+from tierd.watch.model.replicas import Depth, Round
 
 PARTITIONS = 6
 FIRST = TopicPartition("orders", 0)

@@ -9,13 +9,20 @@ has stamped simply expire late. After the clock is set back, downtime does not c
 made up for that step, or a bucket confirms the time.
 """
 
+import json
+import logging
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any, Final
 
+from tierd.base.bounded_input import read_file
 from tierd.base.clock import Clock
-from tierd.base.clock_record import ClockRecord, SlowPeriod
-from tierd.base.clock_verdict import ClockCorrection, ClockVerdict
+from tierd.base.errors import TierdError
+from tierd.base.files import Disk, write_atomically
+
+log = logging.getLogger(__name__)
 
 CLOCK_LIMIT_MS = 300_000
 """The clock may differ from the bucket's, or step while tierd runs, by this much."""
@@ -222,3 +229,105 @@ def _extend(slow: SlowPeriod | None, now_ms: int, behind_ms: int) -> SlowPeriod:
     if slow is None:
         return SlowPeriod(start_ms=now_ms, stop_ms=now_ms, behind_ms=behind_ms)
     return SlowPeriod(start_ms=min(slow.start_ms, now_ms), stop_ms=max(slow.stop_ms, now_ms), behind_ms=behind_ms)
+
+
+# --- How far the wall clock may be relied on to delete data. `ClockGuard` decides it.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockCorrection:
+    """A forward step of a clock that was slow. The timestamps in [start_ms, stop_ms) may be too early."""
+
+    start_ms: int
+    stop_ms: int
+    step_ms: int
+    """How far the clock was set forward."""
+    corrected_ms: int
+    """The time at which the correction was accepted."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockVerdict:
+    """The limits on deletion by time at one moment. The defaults describe a trusted clock."""
+
+    now_ms: int = 0
+    """The time that was judged. Use it with the verdict, because the clock may have jumped since."""
+    skew_ms: int = 0
+    """If the bucket contradicts the clock, how far the clock is ahead of the bucket's. Nothing then expires."""
+    jump_ms: int = 0
+    """A forward jump that is not accepted yet. Data expires as if it had not happened."""
+    wait_ms: int = 0
+    """The running time that is left until the jump is accepted."""
+    corrections: tuple[ClockCorrection, ...] = ()
+
+    @property
+    def is_trusted(self) -> bool:
+        return not self.skew_ms and not self.jump_ms
+
+    def deadline_ms(self, stamp_ms: int, duration_ms: int) -> int | None:
+        """Return the wall clock time at which *duration_ms* has elapsed since *stamp_ms*, or None if it is unknown."""
+        if self.skew_ms:
+            return None
+        return self.correct_ms(stamp_ms) + duration_ms + self.jump_ms
+
+    def correct_ms(self, stamp_ms: int) -> int:
+        """Return the latest time at which this clock can have made *stamp_ms*, given that it may have been slow."""
+        for correction in self.corrections:
+            if correction.start_ms <= stamp_ms < correction.stop_ms:
+                stamp_ms = max(stamp_ms, min(stamp_ms + correction.step_ms, correction.corrected_ms))
+        return stamp_ms
+
+
+TRUSTED_CLOCK: Final = ClockVerdict()
+
+
+# --- What `ClockGuard` remembers across a restart, and its file in the state directory.
+_MAX_BYTES = 65_536
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlowPeriod:
+    """A period in which the clock may be slow, because it was set back or is behind the bucket's."""
+
+    start_ms: int
+    stop_ms: int
+    """The earliest and the latest time that the clock has shown in the period."""
+    behind_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockRecord:
+    trusted_ms: int
+    """The last accepted time, plus the running time since then."""
+    jump_ms: int = 0
+    """How far the clock was ahead of `trusted_ms` when the current wait began; 0 without one."""
+    waited_ms: int = 0
+    slow: SlowPeriod | None = None
+    corrections: tuple[ClockCorrection, ...] = ()
+
+
+def save_clock_record(disk: Disk, path: Path, record: ClockRecord) -> None:
+    """Raises DiskFull or OSError."""
+    write_atomically(disk, path, json.dumps(asdict(record)).encode())
+
+
+def load_clock_record(path: Path) -> ClockRecord | None:
+    """Return None if the file is missing or unreadable, which must not prevent a startup."""
+    try:
+        document = json.loads(read_file(path, _MAX_BYTES))
+        slow = document["slow"]
+        return _build(
+            ClockRecord,
+            document,
+            slow=None if slow is None else _build(SlowPeriod, slow),
+            corrections=tuple(_build(ClockCorrection, item) for item in document["corrections"]),
+        )
+    except FileNotFoundError:
+        return None
+    except (OSError, TierdError, ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
+        log.warning("cannot read %s, so a clock jump since the last run is not detected: %r", path, error)
+        return None
+
+
+def _build[T](shape: type[T], document: Any, **nested: object) -> T:
+    """Create the dataclass *shape*, whose fields are integers unless they are given in *nested*."""
+    names = [field.name for field in fields(shape) if field.name not in nested]  # type: ignore[arg-type]
+    return shape(**{name: int(document[name]) for name in names}, **nested)

@@ -6,6 +6,7 @@ failed, where, and what to do. OSErrors and HTTP statuses are mapped once, by th
 
 import shlex
 from collections.abc import Iterable
+from enum import IntEnum
 
 
 class TierdError(Exception):
@@ -81,3 +82,30 @@ class ArchiveNotFound(ArchiveIncomplete, StartRefused):
 
 class TopicNotArchived(ArchiveIncomplete, UsageError):
     """The bucket does not have a requested topic."""
+
+
+# --- The exit codes of all commands, and the mapping from errors to exit codes.
+class Exit(IntEnum):
+    """The exit codes of tierd's commands. Scripts depend on these numbers."""
+
+    DONE = 0
+    FAILED = 1
+    USAGE = 2
+    """Invalid arguments or settings."""
+    PINNED = 3
+    """Work is left for a later run, such as data that cannot be uploaded yet because of an open transaction."""
+    REFUSED = 4
+    """Startup was refused: directory locked, bucket claimed by another instance, or wrong bucket."""
+    BUCKET_SILENT = 5
+    """The bucket is unavailable."""
+
+
+_BY_ERROR: tuple[tuple[type[TierdError], Exit], ...] = (
+    (UsageError, Exit.USAGE),
+    (StartRefused, Exit.REFUSED),
+    (RemoteUnavailable, Exit.BUCKET_SILENT),
+)
+
+
+def exit_code_for(error: TierdError) -> Exit:
+    return next((code for kind, code in _BY_ERROR if isinstance(error, kind)), Exit.FAILED)

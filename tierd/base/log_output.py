@@ -8,10 +8,10 @@ import logging
 import math
 import sys
 import threading
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 
-from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
+from tierd.base.errors import RemoteUnavailable
 
 log = logging.getLogger(__name__)
 
@@ -124,3 +124,22 @@ class FailureLogThrottle:
     def well(self, key: Hashable) -> None:
         """Reset the count of *key* after a success."""
         self._counts.pop(hash(key), None)
+
+
+# --- Keeps the retries of every partition and job out of the log during an outage of the bucket, which is logged once.
+class OutageLogFilter(logging.Filter):
+    """Drops the records that have a RemoteUnavailable as an argument or field, except at `log.level=debug`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_outage: Callable[[], bool] = lambda: False
+        """Called in any thread."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if not self.is_outage() or logging.getLogger("tierd").isEnabledFor(logging.DEBUG):
+            return True
+        return not any(isinstance(value, RemoteUnavailable) for value in (*(record.args or ()), *vars(record).values()))
+
+
+OUTAGE_LOG_FILTER = OutageLogFilter()
+"""The filter of this process's log."""

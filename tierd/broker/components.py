@@ -7,51 +7,46 @@ from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.api.delete_records import DeleteRecords
+from tierd.broker.api.topics import DeleteRecords
 from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
-from tierd.broker.common.counters import Counters
-from tierd.broker.common.periodic_backup import PeriodicBackup
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
+from tierd.broker.common.tasks import PeriodicBackup
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.fetch.remote_reads import RemoteReadManager
-from tierd.broker.fetch.session_cache import FetchSessionCache
-from tierd.broker.groups.broker_adapters import BrokerTopicLookup
-from tierd.broker.groups.classic.model import GroupLimits
+from tierd.broker.fetch.session import FetchSessionCache
+from tierd.broker.groups.admin_handlers import OffsetExpiration
+from tierd.broker.groups.classic_model import GroupLimits
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
-from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore
-from tierd.broker.groups.offset_changes import OffsetChanges
-from tierd.broker.groups.offset_expiration import OffsetExpiration
-from tierd.broker.groups.transactional_offsets import TransactionalOffsets
-from tierd.broker.maintenance.deletion_uploads import DeletionUploader
-from tierd.broker.maintenance.housekeeping import Housekeeping
+from tierd.broker.groups.coordinator import BrokerTopicLookup, GroupCoordinator
+from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore, OffsetChanges
+from tierd.broker.groups.offset_handlers import TransactionalOffsets
+from tierd.broker.maintenance.file_monitor import SegmentRepairer
+from tierd.broker.maintenance.housekeeping import DeletionUploader, Housekeeping
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
 from tierd.broker.maintenance.space_keeper import SpaceKeeper
-from tierd.broker.network.sasl.credential_store import CredentialStore
+from tierd.broker.network.sasl.scram import CredentialStore
 from tierd.broker.partitions.bucket_commit import BucketCommitter
 from tierd.broker.partitions.disk_throttle import DiskThrottle
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
-from tierd.broker.partitions.segment_repair import SegmentRepairer
-from tierd.broker.produce.deferred_validation import DeferredAppendQueue, ThreadValidator
-from tierd.broker.produce.handler import DeferredResult, ProduceHandler
+from tierd.broker.produce import DeferredAppendQueue, DeferredResult, ProduceHandler, ThreadValidator
 from tierd.broker.quotas.manager import ClientQuotaManager
-from tierd.broker.security.acl_quota_backup import AccessBackup, AccessBackupStore
+from tierd.broker.security.acl_handlers import AccessBackup, AccessBackupStore
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.topics.internal_topic import InternalTopic
 from tierd.broker.topics.manager import TopicManager
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
-from tierd.broker.transactions.cut_rules import BucketTransactions, CommitMarkerTracker
-from tierd.broker.transactions.marker_writer import MarkerWriter
-from tierd.broker.transactions.producer_ids import ProducerIdManager
+from tierd.broker.transactions.markers import BucketTransactions, CommitMarkerTracker, MarkerWriter
+from tierd.broker.transactions.ports import ProducerIdManager
 from tierd.broker.transactions.recovery import TransactionRecovery
 from tierd.broker.wal.cutter import WalCutter
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, writes_wal
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
-from tierd.remote.metadata.displaced_topics import find_origin
+from tierd.remote.format.topic_files import find_origin
 
 
 class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):

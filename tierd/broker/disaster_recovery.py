@@ -12,18 +12,18 @@ from functools import partial
 from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
-from tierd.broker.common.key_partitioner import partition_of
+from tierd.broker.common.ports import partition_of
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
-from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
+from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
+from tierd.broker.groups.shard import CoordinatorNotAvailable
+from tierd.broker.partitions.data_dirs import NO_DIRECTORY
 from tierd.broker.partitions.log_startup import flush_log
 from tierd.broker.partitions.manager import PartitionManager, Topic
-from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import OFFSETS_TOPIC
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets
 
 log = logging.getLogger(__name__)
 

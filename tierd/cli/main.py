@@ -17,11 +17,10 @@ import click
 
 from tierd import __version__
 from tierd.base import log_output
-from tierd.base.errors import TierdError
-from tierd.base.exit_codes import Exit, exit_code_for
-from tierd.base.loading import loading_modules
+from tierd.base.errors import Exit, TierdError, exit_code_for
+from tierd.base.garbage_collection import loading_modules
 from tierd.cli.common.control_client import RequestFailed
-from tierd.config.file_access import advise_on_denied_access
+from tierd.config.input_files import advise_on_denied_access
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -94,16 +93,11 @@ EXIT_CODES = {
     Exit.BUCKET_SILENT: "The bucket is unavailable or not claimed.",
 }
 _MODULES = {
+    **dict.fromkeys(("copy", "evict", "pause", "resume", "refetch", "sweep"), "uploads"),
+    **dict.fromkeys(("help", "version"), "about"),
+    "archive": "serve",
     "init": "init.command",
-    "topics": "topics.command",
-    "pause": "pause_resume",
-    "resume": "pause_resume",
-    "restore": "restore.command",
     "replay": "replay.command",
-    "export": "export.command",
-    "demo": "demo.command",
-    "help": "about",
-    "version": "about",
 }
 """The commands whose module is not named after them."""
 _FUNCTIONS = {"import": "import_logs", "help": "show_help"}

@@ -1,1 +1,1 @@
-"""The daemon process: starts, connects and stops the broker and the tierer, its child process for bucket access."""
+"""Runs a daemon: its startup and shutdown, its control socket and HTTP server, and its tierer process."""

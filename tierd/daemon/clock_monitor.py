@@ -2,16 +2,19 @@
 
 import asyncio
 import logging
+import os
+from collections.abc import Iterable
+from pathlib import Path
 
-from tierd.base.clock_guard import SAVE_INTERVAL_MS
-from tierd.base.clock_record import ClockRecord, load_clock_record
-from tierd.base.disk import Disk
+from tierd.base.clock_guard import SAVE_INTERVAL_MS, ClockRecord, add_slow_periods, load_clock_record, save_clock_record
+from tierd.base.errors import DiskFull
+from tierd.base.files import Disk
 from tierd.broker.broker import Broker
 from tierd.config.state_files import CLOCK
-from tierd.daemon.clock_files import save_clock_files
-from tierd.status.clock import describe_clock
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.status.retention import describe_clock
+from tierd.storage.logdir.log_directory import LogDirectory
 
 log = logging.getLogger(__name__)
 
@@ -82,3 +85,37 @@ class ClockMonitor:
 def _phase(record: ClockRecord) -> tuple[object, ...]:
     """Return the parts of *record* that do not change with the mere passing of time."""
     return bool(record.jump_ms), record.slow and record.slow.start_ms, record.corrections
+
+
+# --- The files of the clock guard's record. Blocking.
+# The state directory has the record. A slow clock makes the data that it stamps look too old, so each data directory
+# then gets a copy, which outlasts the loss or rollback of the state directory.
+CLOCK_COPY = "tierd-clock.json"
+
+
+def save_clock_files(disk: Disk, state_dir: Path, directories: Iterable[LogDirectory], record: ClockRecord) -> None:
+    _try_save(disk, state_dir / CLOCK, record)
+    has_slow_periods = record.slow is not None or bool(record.corrections)
+    for directory in directories:
+        path = directory.path / CLOCK_COPY
+        if has_slow_periods or os.path.exists(path):
+            _try_save(directory.context.disk, path, record)
+
+
+def restore_slow_periods(disk: Disk, state_dir: Path, directories: Iterable[LogDirectory], now_ms: int) -> None:
+    """Complete the state directory's record from the copies. Call this before the broker and the tierer load it."""
+    copies = [copy for directory in directories if (copy := load_clock_record(directory.path / CLOCK_COPY))]
+    if not copies:
+        return
+    record = load_clock_record(state_dir / CLOCK) or ClockRecord(trusted_ms=now_ms)
+    for copy in copies:
+        record = add_slow_periods(record, copy, now_ms)
+    _try_save(disk, state_dir / CLOCK, record)
+
+
+def _try_save(disk: Disk, path: Path, record: ClockRecord) -> None:
+    """An outdated record usually looks only like more downtime, so a failure is not fatal."""
+    try:
+        save_clock_record(disk, path, record)
+    except (DiskFull, OSError) as error:
+        log.warning("cannot save the time in %s: %s", path, error)

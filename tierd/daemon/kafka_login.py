@@ -23,19 +23,19 @@ from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import UsageError
-from tierd.base.grace_period import GracePeriod
+from tierd.base.retry import GracePeriod
 from tierd.base.text import printable
 from tierd.broker.broker import Broker
 from tierd.config.model import Settings
 from tierd.config.modes import source_of
-from tierd.config.reload import Change
+from tierd.config.serving import Change
 from tierd.daemon.startup.settings_check import check_client_properties
+from tierd.daemon.tierer.client import TiererClient
 from tierd.kafka_client.client_properties import load_source_properties, normalize_properties
-from tierd.kafka_client.login_probe import LoginProbe
+from tierd.kafka_client.cluster_connections import LoginProbe
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, SourceCluster
 from tierd.kafka_client.tls import load_broker_tls
 from tierd.status.problems import Problem, ProblemKind
-from tierd.tierer.client import TiererClient
 
 log = logging.getLogger(__name__)
 

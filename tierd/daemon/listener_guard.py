@@ -10,16 +10,16 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 
-from tierd.base.backoff import Backoff
 from tierd.base.errors import DiskFull
+from tierd.base.retry import Backoff
 from tierd.broker.broker import Broker
-from tierd.broker.topics.replication import replaces_kafka
+from tierd.broker.topics.manager import replaces_kafka
 from tierd.config.modes import mode_of
-from tierd.config.safety import Protection, find_refused_listeners
-from tierd.daemon.protection import find_protection, record_protection
-from tierd.remote.status.views import ClaimState
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
+from tierd.config.validation import Protection, find_refused_listeners
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.recovery.protection import find_protection, record_protection
+from tierd.remote.format.views import ClaimState
 
 log = logging.getLogger(__name__)
 

@@ -13,11 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
 from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.files import path_exists
 from tierd.broker.partitions.registry import Registry
-from tierd.config.azure import CONNECTION_STRING, read_account_url
+from tierd.config.bucket import CONNECTION_STRING, read_account_url
 from tierd.config.model import RemoteSettings, Settings
 from tierd.config.modes import mode_of
 from tierd.config.problems import without_credentials
@@ -25,7 +24,8 @@ from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.config.times import describe_as_of
 from tierd.config.urls import parse_bucket_url
 from tierd.daemon import registry_state
-from tierd.remote.metadata.archive_id import check_archive
+from tierd.reader.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
+from tierd.remote.format.claims import check_archive
 from tierd.remote.object_keys import OWN_FOLDER
 from tierd.storage.fs.database import DatabaseDamaged, open_read_only, quarantine_database
 

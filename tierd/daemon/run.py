@@ -5,57 +5,52 @@ import logging
 import os
 import signal
 import sys
+import threading
+import traceback
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import asdict, dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, WrongStartOptions
-from tierd.base.exit_codes import Exit
-from tierd.base.full_collections import FullCollectionPolicy
-from tierd.base.loading import loading_modules
-from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
+from tierd.base.clock import Clock, SystemClock
+from tierd.base.errors import Exit, TierdError, UsageError, WrongStartOptions
+from tierd.base.garbage_collection import FullCollectionPolicy, loading_modules
+from tierd.base.log_output import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
-from tierd.config.summary import explain_adopted
+from tierd.config.serving import UNCHANGED, Change, apply_live_settings, explain_adopted, find_changes
 from tierd.daemon.clock_monitor import ClockMonitor
-from tierd.daemon.commands.auditing import with_auditing
-from tierd.daemon.commands.table import create_handlers
-from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
-from tierd.daemon.coverage_reporter import CoverageReporter
+from tierd.daemon.control.table import create_handlers, with_auditing
+from tierd.daemon.control_socket import ControlServer, Progress, Request, Response
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.kafka_login import KafkaLoginMonitor, create_login_monitor
 from tierd.daemon.listener_guard import ListenerGuard
 from tierd.daemon.mirroring import Mirroring, create_source_client
 from tierd.daemon.remote_binding import record_remote
-from tierd.daemon.split_group_warning import warn_of_split_groups
-from tierd.daemon.stall_detector import EventLoopStallDetector
-from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
+from tierd.daemon.reporting import CoverageReporter
+from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only, tierer_options
 from tierd.daemon.startup.data_directories import with_adopted_node_id
-from tierd.daemon.startup.early_start import EarlyStart
-from tierd.daemon.startup.flags import StartFlags
-from tierd.daemon.startup.listen_addresses import require_free_addresses
-from tierd.daemon.startup.progress import StartupProgress
+from tierd.daemon.startup.early_start import EarlyStart, StartFlags
+from tierd.daemon.startup.progress import StartupProgress, SystemdNotifier
 from tierd.daemon.startup.recovery import Recovery
-from tierd.daemon.status.document import describe_loading
-from tierd.daemon.status.excluded_topics import find_excluded_topics
+from tierd.daemon.startup.settings_check import require_free_addresses
+from tierd.daemon.status.document import SnapshotSource, describe_loading
 from tierd.daemon.status.health_monitor import HealthMonitor
-from tierd.daemon.status.page import SnapshotSource
-from tierd.ipc.spawn import SpawnedChild
-from tierd.remote.status.views import ClaimState
+from tierd.daemon.status.queries import find_excluded_topics
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.ipc.channel import SpawnedChild
+from tierd.remote.format.views import ClaimState
 from tierd.storage.fs import ballast
-from tierd.storage.fs.disk_failure import MonitoredDisk
+from tierd.storage.fs.disk_failure import MonitoredDisk, StateDirectoryHealth
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.storage.fs.state_directory import StateDirectoryHealth
-from tierd.storage.segment.load_progress import LoadCancelled
-from tierd.tierer.client import TiererClient
+from tierd.storage.segment.index_rebuild import LoadCancelled
 from tierd.watch.model.excluded_topics import ExclusionLog
-from tierd.web.control_socket import ControlServer
-from tierd.web.systemd_notify import SystemdNotifier
 
 if TYPE_CHECKING:
-    from tierd.web.http_server import HttpServer
+    from tierd.daemon.http.server import HttpServer
 
 log = logging.getLogger(__name__)
 
@@ -244,7 +239,7 @@ class _Daemon:
         if address is None:
             return None
         with loading_modules():
-            from tierd.web.http_server import HttpServer
+            from tierd.daemon.http.server import HttpServer
 
         return HttpServer(
             address.host,
@@ -364,3 +359,179 @@ class _Daemon:
         if not stopping.done():
             await broker.stop(quick=True)
         await stopping
+
+
+# --- Warns that consumer groups are local to one tierd, if several instances share the bucket. Event loop thread only.
+_MAX_WARNINGS_PER_CHECK = 100
+
+
+@dataclass(slots=True)
+class SplitGroupWarning:
+    """Logs one warning for each group. It remembers only the groups that exist, whose number the coordinator limits."""
+
+    list_groups: Callable[[], Collection[str]]
+    count_nodes: Callable[[], Awaitable[int]]
+    """May raise TierdError."""
+    _warned: set[str] = field(default_factory=set)
+
+    async def check(self) -> None:
+        groups = set(self.list_groups())
+        self._warned &= groups
+        if not (new := groups - self._warned):
+            return
+        try:
+            nodes = await self.count_nodes()
+        except TierdError:
+            return  # /health reports an unreachable bucket, and the next check tries again
+        for group in sorted(new)[:_MAX_WARNINGS_PER_CHECK] if nodes > 1 else ():
+            self._warned.add(group)
+            log.warning(
+                "this consumer group exists only on this tierd; give all its consumers this one address, not a list or "
+                "a load balancer, or they will receive records twice and lose their committed offsets",
+                extra={"group": group, "nodes": nodes},
+            )
+
+
+async def warn_of_split_groups(broker: Broker, tierer: TiererClient) -> None:
+    """Check the broker's groups every `remote.refresh.interval.ms`, until cancelled."""
+
+    async def count_nodes() -> int:
+        fleet = await tierer.call(m.GetFleet())
+        return len({broker.settings.node_id, *fleet.unreadable, *(report.node for report in fleet.nodes)})
+
+    warning = SplitGroupWarning(broker.components.coordinator.loaded_group_ids, count_nodes)
+    while True:
+        await asyncio.sleep(broker.settings.remote.refresh_interval_ms / 1000)
+        await warning.check()
+
+
+# --- Detects and logs event loop stalls, during which no request is served and nothing on the loop can report it.
+# A thread checks that a timer on the loop has run recently. If the thread itself ran late, the whole process was not
+# scheduled, and that is logged instead.
+_INTERVAL_S: Final = 1.0
+_THRESHOLD_MS: Final = 5_000
+_FRAMES: Final = 4
+
+
+class EventLoopStallDetector:
+    """A monitor thread that logs when the event loop is blocked. Call `start` and `stop` on the monitored loop."""
+
+    def __init__(self, clock: Clock, *, interval_s: float = _INTERVAL_S, threshold_ms: int = _THRESHOLD_MS) -> None:
+        self._clock = clock
+        self._interval_s = interval_s
+        self._threshold_ms = threshold_ms
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._tick_ms = clock.monotonic_ms()
+        self._stopped = threading.Event()
+        self._timer = self._loop.call_soon(self._tick)
+        self._thread = threading.Thread(target=self._run, name="stall-detector", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._timer.cancel()
+        self._thread.join()
+
+    def _tick(self) -> None:
+        self._tick_ms = self._clock.monotonic_ms()
+        self._timer = self._loop.call_later(self._interval_s, self._tick)
+
+    def _run(self) -> None:
+        stalled_since_ms: int | None = None
+        checked_ms = self._clock.monotonic_ms()
+        while not self._stopped.wait(self._interval_s):
+            now_ms, tick_ms = self._clock.monotonic_ms(), self._tick_ms
+            elapsed_ms, checked_ms = now_ms - checked_ms, now_ms
+            if elapsed_ms >= self._threshold_ms:
+                log.warning("the process was not scheduled on a CPU", extra={"for_ms": elapsed_ms})
+                continue  # the loop was not scheduled either
+            if stalled_since_ms is None and now_ms - tick_ms >= self._threshold_ms:
+                stalled_since_ms = tick_ms
+                fields = {"for_ms": now_ms - tick_ms, "at": self._loop_stack()}
+                log.warning("event loop stalled: no requests are being served", extra=fields)
+            elif stalled_since_ms is not None and tick_ms != stalled_since_ms:
+                log.warning("event loop resumed", extra={"stood_ms": tick_ms - stalled_since_ms})
+                stalled_since_ms = None
+
+    def _loop_stack(self) -> str:
+        """Return the loop thread's stack, innermost frame first."""
+        frame = sys._current_frames().get(self._loop_thread)
+        steps = [] if frame is None else traceback.extract_stack(frame)[-_FRAMES:]
+        return ", ".join(f"{step.name} ({step.filename.rpartition('/')[2]}:{step.lineno})" for step in reversed(steps))
+
+
+# --- Reloads the settings of a running daemon, on SIGHUP and for `tierd config reload`.
+SettingsLoader = Callable[[], Settings]
+"""Loads the settings from the daemon's command line and configuration file. It blocks, and raises SettingsError."""
+
+
+class ConfigReloader:
+    """Applies changed settings to the broker and the tierer. Event loop thread only."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        tierer: TiererClient | None,
+        load_settings: SettingsLoader,
+        login: KafkaLoginMonitor | None,
+    ) -> None:
+        self._login = login
+        self._broker = broker
+        self._tierer = tierer
+        self._load_settings = load_settings
+        self._lock = asyncio.Lock()
+
+    async def reload(self) -> tuple[Change, ...]:
+        """Load the settings again, apply those that can change without a restart, and return all differences.
+
+        Raise UsageError if the new settings or Kafka credentials are invalid. Nothing is changed in that case. A
+        refused setting is no error: it becomes a problem of the daemon, as it would at startup.
+        """
+        async with self._lock:
+            current = self._broker.settings
+            requested = await asyncio.to_thread(self._load_settings)
+            diff, settings = await asyncio.to_thread(_compare, current, requested)
+            if self._login is not None and (credentials := await self._login.reload()) is not None:
+                diff += (credentials,)
+            self._broker.reloaded_refusals = requested.refusals
+            if settings != current:
+                self._broker.reconfigure(settings)
+                if self._tierer is not None:
+                    await self._tierer.reconfigure(tierer_options(settings, self._tierer.options))
+        for change in diff:
+            level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
+            log.log(level, "%s: %s", label, change)
+        for refusal in requested.refusals:
+            log.error("%s", refusal.problem)
+        return diff
+
+    async def run(self, requested: asyncio.Event) -> None:
+        """Reload and log the result each time *requested* is set, until cancelled."""
+        while True:
+            await requested.wait()
+            requested.clear()
+            try:
+                if not await self.reload():
+                    log.info("no settings changed")
+            except UsageError as error:
+                log.error("%s: %s", UNCHANGED, error)
+
+    async def handle_request(self, request: Request, progress: Progress) -> Response:
+        """Handle `tierd config reload`. The result is [{path, before, after, live}], after a progress line {refused}
+        for each refused setting."""
+        try:
+            changes = await self.reload()
+        except UsageError as error:
+            raise UsageError(f"{UNCHANGED}:\n{error}") from error
+        refusals = self._broker.reloaded_refusals
+        for refusal in refusals:
+            progress({"refused": str(refusal.problem)})
+        return Response([asdict(change) for change in changes], Exit.USAGE if refusals else Exit.DONE)
+
+
+def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:
+    """Return the differences and the settings to apply. Runs in a thread, because validation accesses the disk."""
+    return find_changes(current, requested), apply_live_settings(current, requested)

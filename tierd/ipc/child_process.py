@@ -4,12 +4,11 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
-from tierd.ipc.channel import Channel, ChannelClosed
+from tierd.base.retry import Backoff
+from tierd.ipc.channel import Channel, ChannelClosed, SpawnedChild, spawn_child
 from tierd.ipc.rpc import RpcPeer
-from tierd.ipc.spawn import SpawnedChild, spawn_child
 
 log = logging.getLogger(__name__)
 

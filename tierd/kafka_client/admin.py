@@ -31,11 +31,9 @@ from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.text import printable
 from tierd.kafka_client.client_properties import normalize_properties, redact
-from tierd.kafka_client.jaas import JAAS
-from tierd.kafka_client.java_login import OAUTH
+from tierd.kafka_client.java_login import JAAS, OAUTH
 from tierd.kafka_client.tls import TlsConfig, is_tls_property, load_broker_tls, load_token_endpoint_tls
-from tierd.kafka_client.token_cache import TokenUnavailable
-from tierd.kafka_client.token_login import create_token_cache, is_token_login
+from tierd.kafka_client.tokens import TokenUnavailable, create_token_cache, is_token_login
 
 if TYPE_CHECKING:
     from tierd.kafka_client.offset_query_client import OffsetQueryClient, OffsetResults

@@ -1,20 +1,21 @@
 """The network client that implements `SourceCluster`."""
 
 import asyncio
+import struct
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import Final
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from tierd.base.ids import NO_ID
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.cluster_connections import METADATA_VERSIONS, ClusterConnections
-from tierd.kafka_client.fetch_request import FETCH_VERSIONS, FetchRequest
-from tierd.kafka_client.fetch_response import FetchResponse, decode_fetch_response
-from tierd.kafka_client.fetch_session import FetchSession, SessionRequest
 from tierd.kafka_client.messages import Request
 from tierd.kafka_client.source_cluster import (
+    AbortedTransaction,
     ClusterMetadata,
     EpochOffset,
     FetchedPartition,
@@ -27,10 +28,158 @@ from tierd.kafka_client.source_cluster import (
     UnsupportedRequest,
     error_name,
 )
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.primitives import none_if_negative
+from tierd.protocol.codes import API, ApiKey, BadFrame, ErrorCode
+from tierd.protocol.primitives import (
+    I32,
+    TopicKey,
+    compact_string,
+    none_if_negative,
+    read_compact_topic,
+    read_string,
+    read_topic_id,
+    read_uvarint,
+    skip_tags,
+    string,
+    uvarint,
+)
+from tierd.storage.format.batch_header import LENGTH_END, MIN_BATCH_BYTES
+from tierd.storage.format.batch_walk import find_last_whole_batch
 
+# --- The client's side of an incremental fetch session (KIP-227) with one broker. It does no I/O.
+_LAST_EPOCH: Final = 2**31 - 1
+
+
+class SessionRequest(NamedTuple):
+    session_id: int
+    epoch: int
+    """0 for a full request, which also closes the session *session_id*."""
+    positions: Mapping[SourcePartition, FetchPosition]
+    forgotten: list[SourcePartition]
+
+
+class FetchSession:
+    """The client's side of an incremental fetch session with one broker.
+
+    Unless `complete` follows `next_request`, the broker's state is unknown, and the next request is a full one.
+    """
+
+    def __init__(self) -> None:
+        self.positions: dict[SourcePartition, FetchPosition] = {}
+        """Least recently changed first, so that no partition starves at a broker that grants no session."""
+        self.partitions_by_key: dict[tuple[TopicKey, int], SourcePartition] = {}
+        """By topic name and by topic id."""
+        self.needs_names = False
+        """Whether a topic without an id has been added."""
+        self._changed: dict[SourcePartition, None] = {}
+        """In order, so that the partitions of a topic stay together in the request."""
+        self._id = self._epoch = 0
+
+    def update(self, changes: Mapping[SourcePartition, FetchPosition | None]) -> None:
+        for part, position in changes.items():
+            self._remove(self.partitions_by_key.get((part.topic, part.partition), part) if position else part)
+            if position is not None:
+                self.positions[part] = position
+                self.partitions_by_key[part.topic, part.partition] = part
+                self.partitions_by_key[part.topic_id.raw, part.partition] = part
+                self._changed[part] = None
+                if part.topic_id == NO_ID and not self.needs_names:
+                    self.needs_names, self._epoch = True, 0
+
+    def _remove(self, part: SourcePartition) -> None:
+        if self.positions.pop(part, None) is not None:
+            self._changed[part] = None
+            del self.partitions_by_key[part.topic, part.partition]
+            self.partitions_by_key.pop((part.topic_id.raw, part.partition), None)
+
+    def next_request(self) -> SessionRequest:
+        changed, epoch = self._changed, self._epoch
+        self._changed, self._epoch = {}, 0
+        forgotten = [part for part in changed if part not in self.positions]
+        # If the session has names, forgetting a deleted topic would also remove its successor.
+        if epoch == 0 or any((part.topic, part.partition) in self.partitions_by_key for part in forgotten):
+            return SessionRequest(self._id, 0, self.positions, [])
+        positions = {part: self.positions[part] for part in changed if part in self.positions}
+        return SessionRequest(self._id, epoch, positions, forgotten)
+
+    def complete(self, request: SessionRequest, session_id: int) -> None:
+        """Record the session id of the response, which is 0 if the broker has granted no session or has closed it."""
+        self._id, self._epoch = session_id, request.epoch % _LAST_EPOCH + 1 if session_id else 0
+
+
+# --- Encodes a Fetch request. A mirror sends a row for every active partition, and kio's objects would cost too much.
+FETCH_VERSIONS: Final = range(10, 19)
+"""Version 10 is the first with zstd."""
+
+_FLEXIBLE_FROM: Final = API[ApiKey.FETCH].flexible_from
+_TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
+_RACK_FROM: Final = 11
+_NO_REPLICA_ID_FROM: Final = 15
+_PARTITION_MAX_BYTES: Final = 4 << 20
+_REQUEST_START: Final = struct.Struct(
+    ">iiibii"
+)  # wait, min bytes, max bytes, isolation level, session id, session epoch
+_ROW: Final = struct.Struct(">iiqqi")  # partition, current epoch, offset, log start offset, max bytes
+_FLEXIBLE_ROW: Final = struct.Struct(">iiqiqix")  # adds the last fetched epoch after the offset, and no tags
+
+
+class FetchRequest(NamedTuple):
+    session: SessionRequest
+    max_wait_ms: int
+    max_bytes: int
+    is_read_committed: bool = False
+    rack: str = ""
+    partition_max_bytes: Mapping[SourcePartition, int] | None = None
+
+    def encode_body(self, version: int) -> list[bytes]:
+        session, limits = self.session, self.partition_max_bytes
+        is_flexible = version >= _FLEXIBLE_FROM
+
+        def encode_row(part: SourcePartition) -> bytes:
+            offset, current_epoch, last_epoch = session.positions[part]
+            current_epoch = -1 if current_epoch is None else current_epoch
+            max_bytes = limits[part] if limits else _PARTITION_MAX_BYTES
+            if not is_flexible:
+                return _ROW.pack(part.partition, current_epoch, offset, -1, max_bytes)
+            last_epoch = -1 if last_epoch is None else last_epoch
+            return _FLEXIBLE_ROW.pack(part.partition, current_epoch, offset, last_epoch, -1, max_bytes)
+
+        pieces = [
+            I32.pack(-1) if version < _NO_REPLICA_ID_FROM else b"",
+            _REQUEST_START.pack(
+                self.max_wait_ms, 1, self.max_bytes, self.is_read_committed, session.session_id, session.epoch
+            ),
+            _encode_topics(version, session.positions, encode_row),
+            _encode_topics(version, session.forgotten, lambda part: I32.pack(part.partition)),
+        ]
+        if is_flexible:
+            pieces += compact_string(self.rack), b"\0"
+        elif version >= _RACK_FROM:
+            pieces.append(string(self.rack))
+        return pieces
+
+
+def _encode_topics(
+    version: int, partitions: Iterable[SourcePartition], encode_row: Callable[[SourcePartition], bytes]
+) -> bytes:
+    """Group only neighbors, because a broker fills its response in the order of the request."""
+    topics = []
+    for (name, topic_id), run in groupby(partitions, itemgetter(0, 1)):
+        rows = _encode_array(version, list(map(encode_row, run)))
+        if version >= _TOPIC_IDS_FROM:
+            topics.append(topic_id.raw + rows + b"\0")
+        elif version >= _FLEXIBLE_FROM:
+            topics.append(compact_string(name) + rows + b"\0")
+        else:
+            topics.append(string(name) + rows)
+    return _encode_array(version, topics)
+
+
+def _encode_array(version: int, elements: list[bytes]) -> bytes:
+    length = uvarint(len(elements) + 1) if version >= _FLEXIBLE_FROM else I32.pack(len(elements))
+    return length + b"".join(elements)
+
+
+# --- batch client
 _LIST_OFFSETS_VERSIONS: Final = range(4, 12)
 _DESCRIBE_CONFIGS: Final = ApiKey.DESCRIBE_CONFIGS, range(1, 5)
 _REQUIRED_APIS: Final = (
@@ -53,7 +202,6 @@ _OFFSET_QUERIES: Final = {
 }
 """The timestamp to send in ListOffsets, and the lowest version that is used with it."""
 _EPOCH_CHECK_FROM: Final = 12
-_TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
 _SESSION_ERRORS: Final = (
     ErrorCode.FETCH_SESSION_ID_NOT_FOUND,
     ErrorCode.INVALID_FETCH_SESSION_EPOCH,
@@ -255,3 +403,88 @@ class BatchClient(ClusterConnections):
             if topic.topic_id != part.topic_id and not predates_ids:
                 errors[part] = topic.error or ErrorCode.INCONSISTENT_TOPIC_ID
         return errors
+
+
+# --- Decodes a Fetch response, from version 10. It does not copy the records.
+_RESPONSE_START: Final = struct.Struct(">ihi")  # throttle time, error, session id
+_PARTITION: Final = struct.Struct(">ihqqq")  # partition, error, high watermark, last stable offset, log start offset
+_ABORTED: Final = struct.Struct(">qq")
+_DIVERGING: Final = struct.Struct(">iq")
+_DIVERGING_TAG: Final = 0
+
+
+class FetchResponse(NamedTuple):
+    version: int
+    throttle_ms: int
+    error: int
+    session_id: int
+    partitions: dict[tuple[TopicKey, int], FetchedPartition]
+
+
+def decode_fetch_response(version: int, body: memoryview) -> FetchResponse:
+    """Raises BadFrame, struct.error, IndexError or UnicodeDecodeError."""
+    throttle_ms, error, session_id = _RESPONSE_START.unpack_from(body)
+    is_flexible = version >= API[ApiKey.FETCH].flexible_from
+    has_ids = version >= API[ApiKey.FETCH].topic_ids_from
+    read_topic = read_topic_id if has_ids else read_compact_topic if is_flexible else read_string
+    partitions: dict[tuple[TopicKey, int], FetchedPartition] = {}
+    topics, position = _read_length(body, _RESPONSE_START.size, is_flexible)
+    for _ in range(topics):
+        topic, position = read_topic(body, position)
+        count, position = _read_length(body, position, is_flexible)
+        for _ in range(count):
+            index, fetched, position = _read_partition(body, position, version, is_flexible)
+            partitions[topic or "", index] = fetched
+        if is_flexible:
+            position = skip_tags(body, position)
+    return FetchResponse(version, throttle_ms, error, session_id, partitions)
+
+
+def _read_length(body: memoryview, position: int, is_flexible: bool) -> tuple[int, int]:
+    """Read the length of an array or of bytes. Null counts as empty."""
+    if is_flexible:
+        length, position = read_uvarint(body, position)
+        return max(length - 1, 0), position
+    return max(I32.unpack_from(body, position)[0], 0), position + I32.size
+
+
+def _read_partition(
+    body: memoryview, position: int, version: int, is_flexible: bool
+) -> tuple[int, FetchedPartition, int]:
+    index, error, high, stable, start = _PARTITION.unpack_from(body, position)
+    count, position = _read_length(body, position + _PARTITION.size, is_flexible)
+    aborted = []
+    for _ in range(count):
+        aborted.append(AbortedTransaction(*_ABORTED.unpack_from(body, position)))
+        position = skip_tags(body, position + _ABORTED.size) if is_flexible else position + _ABORTED.size
+    replica, diverging = -1, None
+    if version >= 11:
+        (replica,) = I32.unpack_from(body, position)
+        position += I32.size
+    size, position = _read_length(body, position, is_flexible)
+    if position + size > len(body):
+        raise BadFrame(f"byte {position}: {size} bytes of records, only {len(body) - position} left")
+    records = _trim_to_whole_batches(body[position : position + size])
+    position += size
+    tags, position = read_uvarint(body, position) if is_flexible else (0, position)
+    for _ in range(tags):
+        tag, position = read_uvarint(body, position)
+        size, position = read_uvarint(body, position)
+        if tag == _DIVERGING_TAG:
+            epoch, end_offset = _DIVERGING.unpack_from(body, position)
+            diverging = EpochOffset(end_offset, none_if_negative(epoch)) if end_offset >= 0 else None
+        position += size
+    if records is None:
+        return index, FetchedPartition(ErrorCode.CORRUPT_MESSAGE), position
+    offsets = none_if_negative(high), none_if_negative(stable), none_if_negative(start)
+    return index, FetchedPartition(error, *offsets, records, aborted, diverging, none_if_negative(replica)), position
+
+
+def _trim_to_whole_batches(records: memoryview) -> memoryview | None:
+    """Drop the batch that the size limit has cut. Return None if the length of the first batch is invalid."""
+    _, stop = find_last_whole_batch(records)
+    if not stop and len(records) >= LENGTH_END:
+        (length,) = I32.unpack_from(records, LENGTH_END - I32.size)
+        if LENGTH_END + length < MIN_BATCH_BYTES:
+            return None
+    return records[:stop]

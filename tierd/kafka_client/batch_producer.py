@@ -24,12 +24,22 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException
 from crc32c import crc32c
 
-from tierd.kafka_client.produce_codec import ProduceResult
-from tierd.kafka_client.produce_lanes import MAX_IN_FLIGHT, PRODUCER_LANES, ProduceLanes
-from tierd.kafka_client.producer import FENCED, OnAck, Producer, ProducerEpoch
-from tierd.kafka_client.producer_client import BACKOFF_S, ProducerClient
+from tierd.kafka_client.producer import (
+    BACKOFF_S,
+    FENCED,
+    MAX_IN_FLIGHT,
+    PRODUCER_LANES,
+    CoordinatorResult,
+    OnAck,
+    ProduceLanes,
+    Producer,
+    ProducerClient,
+    ProducerEpoch,
+    ProduceResult,
+    TransactionCoordinator,
+)
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
-from tierd.kafka_client.transaction_coordinator import CoordinatorResult, TransactionCoordinator
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch_header import (
     CRC_START,
     HEADER_BYTES,
@@ -38,7 +48,6 @@ from tierd.storage.format.batch_header import (
     encode_header,
     parse_header,
 )
-from tierd.wire.errors import ErrorCode
 
 _MAX_REQUEST_BYTES: Final = 1_000_000
 """Within the default limit of Kafka's producer, which every service accepts. A larger batch is sent alone."""

@@ -11,16 +11,16 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from concurrent.futures import Future
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, cast
 
+from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.base.text import printable
-from tierd.kafka_client.broker_socket import BrokerSocket
-from tierd.kafka_client.connection_pacer import ConnectionPacer
-from tierd.kafka_client.connection_settings import ConnectionSettings
-from tierd.kafka_client.handshake import fetch_versions, log_in
+from tierd.kafka_client.connection_settings import ConnectionSettings, Login, LoginRefused
 from tierd.kafka_client.messages import (
     DECODE_ERRORS,
     Api,
@@ -29,12 +29,44 @@ from tierd.kafka_client.messages import (
     build_request,
     choose_version,
     decode_response,
+    encode_frame,
     read_throttle_ms,
+    strip_header,
 )
-from tierd.kafka_client.sasl import LoginRefused
-from tierd.kafka_client.source_cluster import AuthenticationFailed, LoginUnavailable, RequestFailed, UnsupportedRequest
-from tierd.kafka_client.token_cache import TokenUnavailable
+from tierd.kafka_client.source_cluster import (
+    AuthenticationFailed,
+    LoginUnavailable,
+    RequestFailed,
+    UnsupportedRequest,
+    error_name,
+)
+from tierd.kafka_client.tokens import TokenUnavailable
+from tierd.protocol.codes import ApiKey, BadFrame, ErrorCode
+from tierd.protocol.primitives import I32, LENGTH_BYTES
 
+
+# --- Limits the rate of new connections to each broker.
+class ConnectionPacer:
+    """Counts the connections of the last second. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._recent: deque[tuple[float, Hashable]] = deque()
+        """The time until which each connection counts, and its broker."""
+
+    def try_acquire(self, broker: Hashable, max_per_s: int, now_s: float) -> float:
+        """Count a connection and return 0, or return the seconds to wait before the next call."""
+        with self._lock:
+            while self._recent and self._recent[0][0] <= now_s:
+                self._recent.popleft()
+            expiries_s = [until_s for until_s, other in self._recent if other == broker and until_s > now_s]
+            if len(expiries_s) >= max_per_s:
+                return expiries_s[0] - now_s
+            self._recent.append((now_s + 1, broker))
+            return 0
+
+
+# --- broker connection
 _CONNECT_TIMEOUT_S: Final = 10.0
 _MAX_THROTTLE_MS: Final = 600_000
 _SESSION_MARGIN_S: Final = 120.0
@@ -272,3 +304,217 @@ async def run_in_daemon_thread[T](function: Callable[[], T]) -> T:
 
     threading.Thread(target=run, name="kafka-connect", daemon=True).start()
     return await asyncio.wrap_future(result)
+
+
+# --- The first requests on a socket: ApiVersions, and the SASL login.
+_API_VERSIONS: Final = (ApiKey.API_VERSIONS, range(3, 4)), (ApiKey.API_VERSIONS, range(1))
+"""Version 3 tells the broker the client's name, and every broker has version 0."""
+_SASL_HANDSHAKE: Final = ApiKey.SASL_HANDSHAKE, range(1, 2)
+_SASL_AUTHENTICATE: Final = ApiKey.SASL_AUTHENTICATE, range(3)
+
+
+async def fetch_versions(socket: BrokerSocket) -> dict[int, range]:
+    """Return the versions that the broker offers, by API key."""
+    failure: Exception = BadFrame(NOT_KAFKA)
+    for api in _API_VERSIONS:
+        request = build_request(api, client_software_name="tierd", client_software_version=__version__)
+        response = await socket.exchange(request)
+        with suppress(*DECODE_ERRORS):  # Kafka refuses in the format of version 0, and other servers in none.
+            result = decode_response(response)
+            if not result.error_code:
+                return {row.api_key: range(row.min_version, row.max_version + 1) for row in result.api_keys}
+            failure = RequestFailed(f"ApiVersions failed with {error_name(result.error_code)}")
+    raise failure
+
+
+async def log_in(socket: BrokerSocket, login: Login) -> float:
+    """Return the lifetime of the session in seconds, which may be infinite. Raises AuthenticationFailed."""
+    lifetime_s = 0.0
+
+    async def exchange(message: bytes) -> bytes:
+        nonlocal lifetime_s
+        result = await _call(socket, _SASL_AUTHENTICATE, auth_bytes=message)
+        if result.error_code:
+            raise LoginRefused(result.error_message or error_name(result.error_code))
+        if hasattr(result, "session_lifetime"):
+            lifetime_s = result.session_lifetime.total_seconds()
+        return bytes(result.auth_bytes)
+
+    try:
+        await _select_mechanism(socket, login.mechanism)
+        await login.authenticate(exchange)
+    except LoginRefused as refusal:
+        name = "IAM" if login.is_iam else login.mechanism
+        raise LoginRefused(f"the broker refused the {name} login: {refusal}") from None
+    except DECODE_ERRORS as error:
+        raise BadFrame(f"invalid response to the login: {error}") from None
+    return lifetime_s if lifetime_s > 0 else math.inf
+
+
+async def _select_mechanism(socket: BrokerSocket, mechanism: str) -> None:
+    result = await _call(socket, _SASL_HANDSHAKE, mechanism=mechanism)
+    if result.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM:
+        offered = ", ".join(result.mechanisms) or "none"
+        raise AuthenticationFailed(f"the broker does not accept sasl.mechanism={mechanism}; it offers {offered}")
+    if result.error_code:
+        raise RequestFailed(f"SaslHandshake failed with {error_name(result.error_code)}; check security.protocol")
+
+
+async def _call(socket: BrokerSocket, api: Api, **fields: object) -> Any:
+    return decode_response(await socket.exchange(build_request(api, **fields)))
+
+
+# --- One socket to a broker: framing, the order of responses, and their limits in size and time.
+# A response is received into a single buffer. The socket's buffer sizes are left to the kernel's autotuning.
+_MAX_RESPONSE_BYTES: Final[Mapping[int, int]] = {
+    ApiKey.FETCH: 128 << 20,  # above the largest batch that Kafka accepts by default
+    ApiKey.API_VERSIONS: 1 << 20,
+    ApiKey.SASL_HANDSHAKE: 1 << 20,
+    ApiKey.SASL_AUTHENTICATE: 1 << 20,
+}
+_MAX_QUERY_BYTES: Final = 16 << 20
+"""The metadata of about 300,000 partitions."""
+_TIMEOUT_S: Final = 30.0
+_MIN_BYTES_PER_S: Final = 16 * 1024
+"""A response may take longer than the timeout while it arrives at least this fast."""
+_CORRELATION_IDS: Final = 1 << 31
+_HINT: Final = "check the port and security.protocol"
+NOT_KAFKA: Final = f"the response is not in the Kafka protocol; {_HINT}"
+
+
+class _InFlight(NamedTuple):
+    request: Request
+    version: int
+    correlation_id: int
+    timeout_s: float
+    result: asyncio.Future[Response | Exception]
+
+
+class BrokerSocket(asyncio.BufferedProtocol):
+    """Event loop thread only. Any failure closes it for good, and fails all requests in flight."""
+
+    def __init__(self, client_id: str) -> None:
+        self.versions: Mapping[int, range] = {ApiKey.API_VERSIONS: range(1 << 15)}
+        """What the broker offers, by API key. Any version of ApiVersions may be tried."""
+        self.failure: Exception | None = None
+        """Why it is closed."""
+        self.round_trip_s = math.inf
+        """The shortest time that a request has taken."""
+        self._client_id = client_id
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._in_flight: deque[_InFlight] = deque()
+        self._correlation_id = 0
+        self._prefix = self._buffer = memoryview(bytearray(LENGTH_BYTES))
+        self._filled = 0
+        self._first_byte_s = 0.0
+        self._deadline_s = 0.0
+        """For the oldest request in flight."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def exchange(self, request: Request, wait_s: float = 0) -> Response:
+        """Write *request* before the first suspension, and return its response. The broker may hold it for *wait_s*.
+
+        Raises OSError, BadFrame or UnsupportedRequest. Only the last leaves the socket open.
+        """
+        if self.failure is not None:
+            raise self.failure
+        version = choose_version((request.api_key, request.versions), self.versions)
+        self._correlation_id = (self._correlation_id + 1) % _CORRELATION_IDS
+        self._transport.write(memoryview(encode_frame(request, version, self._correlation_id, self._client_id)))
+        sent = _InFlight(request, version, self._correlation_id, _TIMEOUT_S + wait_s, self._loop.create_future())
+        self._in_flight.append(sent)
+        if len(self._in_flight) == 1:
+            self._restart_timer()
+        start_s = time.monotonic()
+        try:
+            result = await sent.result
+        except asyncio.CancelledError:
+            self.close()  # the next request would wait for this response
+            raise
+        if isinstance(result, Exception):
+            raise result
+        self.round_trip_s = min(self.round_trip_s, time.monotonic() - start_s)
+        return result
+
+    async def drain(self) -> None:
+        """Wait until the requests in flight have a response or have failed."""
+        if self._in_flight:
+            await asyncio.wait([sent.result for sent in self._in_flight])
+
+    def extend_deadline(self, delay_s: float) -> None:
+        """Allow for the time in which the broker throttles the next request in flight."""
+        self._deadline_s += delay_s
+
+    def close(self, failure: Exception | None = None) -> None:
+        self.failure = self.failure or failure or ConnectionAbortedError("the client has closed the connection")
+        self._transport.abort()
+        while self._in_flight:
+            self._complete_oldest(self.failure)
+
+    # Called by asyncio.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._buffer, self._filled = self._prefix, 0
+        self.close(exc or ConnectionResetError("the broker closed the connection"))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[self._filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._filled += nbytes
+        self._deadline_s = min(self._deadline_s + nbytes / _MIN_BYTES_PER_S, time.monotonic() + _TIMEOUT_S)
+        if self._filled < len(self._buffer):
+            return
+        full = self._buffer
+        self._buffer, self._filled = self._prefix, 0
+        if not self._in_flight:
+            self.close(BadFrame(NOT_KAFKA))
+        elif full is self._prefix:
+            self._begin_frame(I32.unpack(full)[0])
+        else:
+            self._finish_frame(full)
+
+    def _begin_frame(self, size_bytes: int) -> None:
+        api_key = self._in_flight[0].request.api_key
+        max_bytes = _MAX_RESPONSE_BYTES.get(api_key, _MAX_QUERY_BYTES)
+        if 0 < size_bytes <= max_bytes:
+            self._buffer = memoryview(bytearray(size_bytes))
+            self._first_byte_s = time.monotonic()
+        else:
+            hint = f"; {_HINT}" if api_key == ApiKey.API_VERSIONS else ""
+            self.close(BadFrame(f"a response of {size_bytes} bytes, limit {max_bytes}{hint}"))
+
+    def _finish_frame(self, frame: memoryview) -> None:
+        sent = self._in_flight[0]
+        try:
+            body = strip_header(frame, sent.request.api_key, sent.version, sent.correlation_id)
+        except DECODE_ERRORS:
+            self.close(BadFrame(NOT_KAFKA))
+            return
+        transfer_ms = 1000 * (time.monotonic() - self._first_byte_s)
+        self._complete_oldest(Response(sent.request.api_key, sent.version, body, transfer_ms))
+
+    def _complete_oldest(self, result: Response | Exception) -> None:
+        future = self._in_flight.popleft().result
+        if not future.cancelled():
+            future.set_result(result)
+        self._restart_timer()
+
+    def _restart_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._in_flight:
+            timeout_s = self._in_flight[0].timeout_s
+            self._deadline_s = time.monotonic() + timeout_s
+            self._timer = self._loop.call_later(timeout_s, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        if (left_s := self._deadline_s - time.monotonic()) > 0:
+            self._timer = self._loop.call_later(left_s, self._check_deadline)
+        else:
+            sent = self._in_flight[0]
+            self.close(TimeoutError(f"no complete response to {sent.request.name} within {sent.timeout_s:g} s"))

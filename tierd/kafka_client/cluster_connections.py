@@ -1,5 +1,6 @@
 """The base of tierd's own clients: a cluster's metadata, and the connections to its brokers."""
 
+import asyncio
 import random
 import re
 from collections.abc import Callable, Collection, Hashable, Mapping
@@ -9,20 +10,20 @@ from typing import Any, Final
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.broker_connection import BrokerConnection
-from tierd.kafka_client.connection_settings import connection_settings
-from tierd.kafka_client.messages import Response, build_request, decode_response
+from tierd.kafka_client.connection_settings import UnsupportedProperty, connection_settings
+from tierd.kafka_client.messages import Api, Response, build_request, decode_response
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
     Broker,
     ClusterMetadata,
+    LoginUnavailable,
     PartitionMetadata,
     RequestFailed,
     TopicMetadata,
     UnsupportedRequest,
 )
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import none_if_negative
+from tierd.protocol.codes import ApiKey, BadFrame
+from tierd.protocol.primitives import none_if_negative
 
 METADATA_VERSIONS: Final = range(4, 14)
 """Earlier versions would create the topics that they query."""
@@ -169,3 +170,78 @@ def _to_topic_metadata(topic: Any) -> TopicMetadata:
     }
     topic_id = Uuid(topic.topic_id.bytes) if getattr(topic, "topic_id", None) else NO_ID
     return TopicMetadata(topic_id, partitions, topic.is_internal, int(topic.error_code))
+
+
+# --- The client of `ClusterRequests`, which limits the time of each request, including that of connecting.
+_CONNECT_ATTEMPTS: Final = 2
+
+
+class KioClient(ClusterConnections):
+    """Methods raise RequestFailed. After `disconnect`, it can be used on another event loop."""
+
+    def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
+        super().__init__(properties)
+        self._timeout_s = timeout_s
+
+    @property
+    def broker_ids(self) -> list[int]:
+        return sorted(self._metadata.brokers)
+
+    async def connect(self) -> ClusterMetadata:
+        """Find a broker that responds, and learn the addresses of the others."""
+        for _ in self._metadata_servers[:_CONNECT_ATTEMPTS]:
+            try:
+                async with asyncio.timeout(self._timeout_s):
+                    return await self.fetch_metadata([])
+            except TimeoutError:
+                self._metadata_servers.append(self._metadata_servers.pop(0))
+        raise RequestFailed(f"no broker responded within {self._timeout_s:g} s")
+
+    def disconnect(self) -> None:
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    async def send(self, api: Api, broker_id: int | None = None, **fields: object) -> Any:
+        """Send a request to one broker or to any, and return kio's response. See `build_request`."""
+        connection = self._connection(*self._last_server) if broker_id is None else self._broker(broker_id)
+        request = build_request(api, **fields)
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await connection.send(request, decode_response)
+        except TimeoutError:
+            reason = f"no response to {request.name} within {self._timeout_s:g} s"
+            raise RequestFailed(connection.format_error(reason)) from None
+
+
+# --- Tests whether a new connection with some client properties works. Open connections outlive a changed password.
+_TIMEOUT_S = 10.0
+
+
+class LoginProbe:
+    """A test of whether a new connection with some client properties works.
+
+    It keeps its OAuth token and the brokers' addresses between attempts.
+    """
+
+    def __init__(self, properties: Mapping[str, str]) -> None:
+        """Blocks, but does not connect. Raises UsageError."""
+
+        self._client: KioClient | None
+        try:
+            self._client = KioClient(properties, _TIMEOUT_S)
+        except UnsupportedProperty:
+            self._client = None
+
+    async def attempt(self) -> RequestFailed | None:
+        """Return why no broker accepts a new connection. A login that only librdkafka supports always passes."""
+        if self._client is None:
+            return None
+        try:
+            await self._client.connect()
+        except LoginUnavailable as failure:  # open connections also outlive a revoked client secret
+            return AuthenticationFailed(str(failure))
+        except RequestFailed as failure:
+            return failure
+        finally:
+            self._client.disconnect()
+        return None

@@ -16,14 +16,12 @@ from tierd.base.text import printable
 from tierd.kafka_client.connection_settings import UnsupportedProperty
 from tierd.kafka_client.group_offset_client import OffsetFetchEntry
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
-from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
-from tierd.remote.metadata.kafka_access import UserRow
-from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.acl_quota_files import AclRow, QuotaRow
+from tierd.remote.format.kafka_snapshots import ReadState, UserRow
 
 if TYPE_CHECKING:
-    from tierd.kafka_client.kio_client import KioClient
+    from tierd.kafka_client.cluster_connections import KioClient
 
 
 AccessResponses = Mapping[str, Sequence[Any] | RequestFailed]
@@ -221,7 +219,7 @@ class ClusterRequests:
         return asyncio.run(connect_and_work(self._open()))
 
     def _open(self) -> KioClient:
-        from tierd.kafka_client.kio_client import KioClient  # loads kio, which the tierer starts without
+        from tierd.kafka_client.cluster_connections import KioClient  # loads kio, which the tierer starts without
 
         try:
             self._client = self._client or KioClient(self._properties, self._timeout_s)

@@ -18,10 +18,9 @@ from kio.serial import entity_writer
 from kio.serial.errors import SerialError
 
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest
-from tierd.wire.api_versions import API, ApiKey, is_flexible
-from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I32, skip_tags, string
-from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
+from tierd.protocol.codes import API, ApiKey, BadFrame, is_flexible
+from tierd.protocol.generic_codec import DecodeCursor, field_specs, get_reader
+from tierd.protocol.primitives import I32, skip_tags, string
 
 DECODE_ERRORS: Final = (BadFrame, struct.error, IndexError, ValueError)
 """What a decoder raises for a malformed response."""

@@ -19,7 +19,7 @@ from tierd.base.ids import TopicPartition
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.connection_settings import connection_settings
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 OffsetResults = dict[TopicPartition, ListOffsetsResultInfo | KafkaError]
 _Address = tuple[str, int]

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 
 class RequestFailed(TierdError):

@@ -9,23 +9,21 @@ import re
 import ssl
 import stat
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import UsageError
-from tierd.base.files import open_memory_file
-from tierd.kafka_client.client_certificate import load_client_certificate
-from tierd.kafka_client.pem import CERTIFICATE, format_pem
-from tierd.kafka_client.properties_file import explain_invalid
-from tierd.kafka_client.trust_anchors import (
-    list_system_locations,
-    load_trust_anchors,
-    mark_intermediates,
-    read_pem_location,
-    require_authority,
-)
+from tierd.base.files import match_paths, open_memory_file
+from tierd.base.text import printable
+from tierd.kafka_client.client_properties import explain_invalid, read_named_file
+from tierd.kafka_client.pem import CERTIFICATE, Block, format_pem, parse_pem, read_names
+
+if TYPE_CHECKING:
+    from tierd.kafka_client.key_stores import KeyEntry
 
 log = logging.getLogger(__name__)
 
@@ -227,3 +225,195 @@ def _in_memory(content: bytes) -> Iterator[str]:
         file.write(content)
         file.flush()
         yield f"/proc/self/fd/{file.fileno()}"
+
+
+# --- Loads the certificate and key that a client presents, from a keystore or from PEM.
+_KEY = "PRIVATE KEY"
+_KEYSTORE = "ssl.keystore.location"
+
+
+def load_client_certificate(properties: Mapping[str, str], anchors: Sequence[Block]) -> list[Block]:
+    """Return the chain and then the key, or nothing if there is no key. Raises UsageError.
+
+    The key may still need `ssl.key.password`. The trusted *anchors* help to choose among several keys.
+    """
+    if location := properties.get(_KEYSTORE):
+        raw = read_named_file(Path(location), _KEYSTORE)
+        with explain_invalid(_KEYSTORE, location):
+            if not parse_pem(raw):
+                return _read_keystore(raw, properties, anchors)
+    chain = _read_pem(properties, "certificate", CERTIFICATE)
+    keys = _read_pem(properties, "key", _KEY)
+    if keys:
+        with explain_invalid(*_find_pem_source(properties, "key")):
+            return [*chain, _decrypt(keys[0], properties.get("ssl.key.password", ""))]
+    if chain:
+        log.warning("the client certificate is not used, because neither ssl.key.location nor ssl.keystore.key is set")
+    return []
+
+
+def _find_pem_source(properties: Mapping[str, str], kind: str) -> tuple[str, str | None]:
+    """Return the property that provides the PEM of *kind*, and the path of its file unless it has the text itself."""
+    names = (f"ssl.{kind}.pem", _KEYSTORE, f"ssl.{kind}.location")
+    source = next((name for name in names if name in properties), names[0])
+    return source, None if source.endswith(".pem") else properties[source]
+
+
+def _read_pem(properties: Mapping[str, str], kind: str, label: str) -> list[Block]:
+    source, location = _find_pem_source(properties, kind)
+    if source not in properties:
+        return []
+    raw = properties[source].encode() if location is None else read_named_file(Path(location), source)
+    with explain_invalid(source, location):
+        blocks = [block for block in parse_pem(raw) if block.label.endswith(label)]
+        if not blocks:
+            raise ValueError(f"it has no {label.lower()} in PEM format")
+    return blocks
+
+
+def _decrypt(key: Block, password: str) -> Block:
+    if key.label != f"ENCRYPTED {_KEY}":
+        return key
+    from tierd.kafka_client.key_stores import decrypt_pkcs8  # slow to import
+
+    decrypted = decrypt_pkcs8(key.content, password)
+    return key if decrypted is None else Block(_KEY, decrypted)
+
+
+def _read_keystore(raw: bytes, properties: Mapping[str, str], anchors: Sequence[Block]) -> list[Block]:
+    from tierd.kafka_client.key_stores import read_key_entries  # slow to import
+
+    entries = read_key_entries(raw, properties.get("ssl.keystore.password"), properties.get("ssl.key.password"))
+    if not entries:
+        log.warning("%s has no private key, so no client certificate is used", printable(properties[_KEYSTORE]))
+        return []
+    entry = entries[0] if len(entries) == 1 else _choose_entry(entries, anchors)
+    return [*(Block(CERTIFICATE, certificate) for certificate in entry.chain), Block(_KEY, entry.key)]
+
+
+def _choose_entry(entries: Sequence[KeyEntry], anchors: Sequence[Block]) -> KeyEntry:
+    """Java chooses by the CAs that the broker names in the handshake, but both libraries need the key before that."""
+    from tierd.kafka_client.key_stores import load_certificate  # slow to import
+
+    trusted = {read_names(block.content).subject for block in anchors if block.label == CERTIFICATE}
+
+    def rank(entry: KeyEntry) -> tuple[bool, bool, bool]:
+        certificate = load_certificate(entry.chain[0])
+        is_unexpired = datetime.now(UTC) < certificate.not_valid_after_utc
+        is_issued_by_ca = certificate.issuer != certificate.subject
+        has_trusted_issuer = any(read_names(link).issuer in trusted for link in entry.chain)
+        return is_unexpired, is_issued_by_ca, has_trusted_issuer
+
+    chosen = max(entries, key=rank)
+    subject = printable(load_certificate(chosen.chain[0]).subject.rfc4514_string())
+    log.warning("the keystore has %d keys; using that of %s. To use another, keep only that one", len(entries), subject)
+    return chosen
+
+
+# --- Collects the certificates that a client trusts. Public functions raise UsageError.
+_SYSTEM_BUNDLES = (
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+    "/etc/ssl/certs/ca-certificates.crt",
+)
+"""Where distributions keep their CAs. Python's defaults differ if it has an OpenSSL of its own."""
+_HASHED_NAME = re.compile(r"[0-9a-f]{8}\.r?\d+")
+_TRUSTED_FOR_SERVERS = bytes.fromhex("300c300a06082b06010505070301")
+"""What `openssl x509 -addtrust serverAuth` appends to a certificate."""
+
+
+def list_system_locations(properties: Mapping[str, str]) -> list[str]:
+    """Return the possible files and directories of the system's CAs, or none if *properties* name other CAs."""
+    if properties.keys() & {"ssl.ca.pem", "ssl.ca.location", "ssl.truststore.location"}:
+        return []
+    defaults = ssl.get_default_verify_paths()
+    directories = os.environ.get("SSL_CERT_DIR", defaults.openssl_capath).split(":")
+    file = os.environ.get("SSL_CERT_FILE", defaults.openssl_cafile)
+    return list(filter(None, (file, *directories, *_SYSTEM_BUNDLES)))
+
+
+def load_trust_anchors(properties: Mapping[str, str]) -> list[Block]:
+    blocks: list[Block] = []
+    for location in dict.fromkeys(map(os.path.realpath, list_system_locations(properties))):
+        with suppress(UsageError, ValueError):
+            blocks += read_pem_location(Path(location), "the system's CAs")
+    if text := properties.get("ssl.ca.pem"):
+        with explain_invalid("ssl.ca.pem or ssl.truststore.certificates"):
+            blocks += _require_certificates(parse_pem(text.encode()))
+    if location := properties.get("ssl.ca.location", ""):
+        with explain_invalid("ssl.ca.location", location):
+            blocks += _require_certificates(read_pem_location(Path(location), "ssl.ca.location"))
+    if location := properties.get("ssl.truststore.location", ""):
+        with explain_invalid("ssl.truststore.location", location):
+            blocks += _read_truststore(Path(location), properties)
+    return [block for block in dict.fromkeys(blocks) if block.label.endswith((CERTIFICATE, "CRL"))]
+
+
+def read_pem_location(location: Path, source: str) -> list[Block]:
+    """Read a file, or the files of a directory that `openssl rehash` has prepared. Also raises ValueError."""
+    if not os.path.isdir(location):
+        return parse_pem(read_named_file(location, source))
+    blocks: list[Block] = []
+    for file in sorted(match_paths(location, "*")):
+        if _HASHED_NAME.fullmatch(file.name):
+            with suppress(UsageError, ValueError):  # such as a link to a removed CA
+                blocks += parse_pem(read_named_file(file, source))
+    return blocks
+
+
+def _read_truststore(file: Path, properties: Mapping[str, str]) -> list[Block]:
+    """Return the certificates of a truststore, unless another property overrides it.
+
+    `ssl.ca.location` overrides a truststore in PEM, and `ssl.ca.pem` a binary one.
+    """
+    raw = read_named_file(file, "ssl.truststore.location")
+    if blocks := parse_pem(raw):
+        return [] if "ssl.ca.location" in properties else _require_certificates(blocks)
+    if "ssl.ca.pem" in properties:
+        return []
+    from tierd.kafka_client.key_stores import read_trusted_certificates  # slow to import
+
+    certificates = read_trusted_certificates(raw, properties.get("ssl.truststore.password"))
+    return _require_certificates([Block(CERTIFICATE, certificate) for certificate in certificates])
+
+
+def _require_certificates(blocks: list[Block]) -> list[Block]:
+    if not any(block.label.endswith(CERTIFICATE) for block in blocks):
+        raise ValueError("it has no certificate in the expected format")
+    return blocks
+
+
+def mark_intermediates(anchors: Sequence[Block]) -> list[Block]:
+    """Mark the certificates whose issuers are absent as trusted themselves, which they are in Java.
+
+    Otherwise OpenSSL requires a chain up to a root. Its flag for partial chains cannot be set through librdkafka.
+    """
+    with explain_invalid("a trusted certificate is malformed"):
+        names = {block: read_names(block.content) for block in anchors if block.label == CERTIFICATE}
+    subjects = {name.subject for name in names.values()}
+    without_issuer = {block for block, name in names.items() if name.issuer not in subjects}
+    return [
+        Block("TRUSTED CERTIFICATE", block.content + _TRUSTED_FOR_SERVERS) if block in without_issuer else block
+        for block in anchors
+    ]
+
+
+def require_authority(anchors: Sequence[Block]) -> None:
+    """Refuse a truststore that has only the brokers' own certificates, unless they are self-signed.
+
+    Java accepts it, but librdkafka cannot verify with it. A mirror would archive no group offsets.
+    """
+    with suppress(ValueError):  # OpenSSL decides about unusual certificates
+        names = (read_names(block.content) for block in anchors)
+        if not anchors or any(name.issuer == name.subject for name in names):
+            return
+        from tierd.kafka_client.key_stores import is_authority, load_certificate  # slow to import
+
+        certificates = [load_certificate(block.content) for block in anchors]
+        if not any(map(is_authority, certificates)):
+            raise UsageError(
+                "the truststore has a server's own certificate but no CA, which librdkafka needs to verify it; add the "
+                f"certificate of its issuer, {printable(certificates[0].issuer.rfc4514_string())}"
+            )

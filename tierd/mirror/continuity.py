@@ -70,15 +70,15 @@ any later record is appended. A stop deletes nothing and lasts across restarts, 
 The modules
 -----------
     compared_logs.py      reads single batches from the leader and from the stored log
-    leader_queries.py     sends the requests to the leader
+    compared_logs.py     sends the requests to the leader
     batch_comparison.py   collects evidence 1, using the next two
-    divergence.py         compares two batch headers, and chooses the offsets to read
-    record_match.py       compares two batches by their records, for servers that rewrite batches
+    batch_comparison.py         compares two batch headers, and chooses the offsets to read
+    compared_logs.py       compares two batches by their records, for servers that rewrite batches
     resume_check.py       calls this check, records unverified ranges, and runs the other checks before a fetch
-    tombstone_window.py   one of those: whether compaction may have removed a tombstone before it was fetched
-    doubtful_backlog.py   another: whether a truncation may have discarded the records that compaction has kept
+    partition.py   one of those: whether compaction may have removed a tombstone before it was fetched
+    partition.py   another: whether a truncation may have discarded the records that compaction has kept
     partition_task.py     retries, stops or fetches
-    overlap.py            handles a fetched batch that begins below the stored end
+    broker_fetcher.py            handles a fetched batch that begins below the stored end
 """
 
 from dataclasses import dataclass
@@ -86,16 +86,14 @@ from dataclasses import dataclass
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
 from tierd.base.offset_ranges import Span
-from tierd.base.shell_command import format_topic_command
+from tierd.base.text import format_topic_command
 from tierd.broker.common.ports import RemoteTier
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind
-from tierd.mirror.batch_comparison import BatchComparison, RecordsUnavailable
-from tierd.mirror.compared_logs import BatchUnavailable, LeaderLog, StoredLog
-from tierd.mirror.divergence import DivergenceSearch
-from tierd.mirror.leader_queries import LeaderQueries
+from tierd.mirror.batch_comparison import BatchComparison, DivergenceSearch, RecordsUnavailable
+from tierd.mirror.compared_logs import BatchUnavailable, LeaderLog, LeaderQueries, StoredLog
 from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.wire.errors import ErrorCode
 
 
 class Truncated(TierdError):

@@ -1,21 +1,173 @@
 """One partition that a mirror fetches, and what the source has reported about it."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
 
+from tierd.base.clock import Instant
 from tierd.base.errors import TierdError
-from tierd.base.instant import Instant
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.retry import GRACE_MS
 from tierd.broker.partitions.partition import Partition
 from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition, error_name
-from tierd.mirror.doubtful_backlog import DoubtfulBacklog
-from tierd.mirror.tombstone_window import TombstoneWindow
-from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import BatchHeader, parse_header
-from tierd.wire.errors import ErrorCode
+from tierd.tiering.interface.source_rules import DeleteHorizon, find_lowest_retention_ms, may_have_lost_tombstone
+
+# --- Decides whether the offsets that compaction has removed from the source may have held a tombstone. No I/O.
+# Offsets that are missing in a response, called *skips*, are normally harmless: a later record of the same key has
+# replaced them. But compaction eventually removes tombstones too. If the mirror has stored a key's value and misses its
+# tombstone, the deleted key keeps that value in the archive. That must never happen without a report.
+#
+# Kafka keeps a tombstone for at least `delete.retention.ms`. Let `start_ms` be a time at which the source had nothing
+# that is still to be fetched. Every tombstone that is still to be fetched is younger, so none can be gone before
+# `start_ms + delete.retention.ms`. Until then the *window* is open, and skips are allowed. For example, a mirror that
+# was up to date at 10:00 may accept skips until 10:00 the next day if the setting is 24 hours. The window of a new log
+# starts with its first fetch, because it has no older value that a tombstone could delete.
+#
+# While the window is closed, the log refuses a response with skips. resume_check.py then reads the topic's settings and
+# renews the window. If it stays closed, the offsets are recorded as unverified (see continuity.py), and fetched anyway.
+_SETTINGS_MAX_AGE_MS = 300_000
+"""The window closes after this time at the latest, so that a lowered `delete.retention.ms` is noticed."""
 
 
+@dataclass(slots=True)
+class TombstoneWindow:
+    """The state of one partition. Times are those of the wall clock."""
+
+    created_ms: int = 0
+    """When the local topic was created, which precedes its first fetch."""
+    since_ms: int = 0
+    """No tombstone that is still to be fetched, and is still checked, is older."""
+    unverified_to: int = 0
+    """The offsets that are still to be fetched below this one are in an unverified range."""
+    _allowed_to: int = 0
+    """Skips below this offset are allowed even while the window is closed. See `allow_skips_below`."""
+    _retention_ms: int = 0
+    _renewed_start_ms: int = 0
+    _renew_at_ms: int = 0
+    """The inputs of the last `renew`, and when they become too old."""
+    _revealed_retention_ms: int | None = None
+    """A fetched batch has shown that the setting may have been this low at some time since `start_ms`."""
+
+    @property
+    def start_ms(self) -> int:
+        return max(self.created_ms, self.since_ms)
+
+    def _is_open(self, now_ms: int) -> bool:
+        return now_ms < self._renew_at_ms and not may_have_lost_tombstone(
+            complete_ms=self._renewed_start_ms, now_ms=now_ms, lowest_retention_ms=self._retention_ms
+        )
+
+    def keeps_markers(self, offset: int, now_ms: int) -> bool:
+        """Return whether the source cannot have removed a tombstone or a transaction marker from a response.
+
+        Unlike `allows_skips`, this is not true merely because *offset* is in an unverified range.
+        """
+        is_no_longer_compacted = self.unverified_to <= offset < self._allowed_to
+        return self._is_open(now_ms) or is_no_longer_compacted
+
+    def allows_skips(self, offset: int, now_ms: int) -> bool:
+        """Return whether a response for *offset* may lack offsets. If not, call `renew`."""
+        return self._is_open(now_ms) or offset < self._allowed_to
+
+    def check_batches(self, offset: int, now_ms: int, headers: Iterable[BatchHeader]) -> bool:
+        """Like `allows_skips`, but first shorten the window if the response's *headers* reveal a lower setting."""
+        horizons = [
+            DeleteHorizon(header.max_timestamp_ms, header.base_timestamp_ms)
+            for header in headers
+            if header.delete_horizon and self.start_ms <= header.max_timestamp_ms <= now_ms
+        ]
+        if (lowest_ms := find_lowest_retention_ms([self._retention_ms], horizons, now_ms)) < self._retention_ms:
+            self._retention_ms = self._revealed_retention_ms = lowest_ms
+        return self.allows_skips(offset, now_ms)
+
+    def advance(self, time_ms: int | None) -> None:
+        """Note a time at which the source had nothing that is still to be fetched. `renew` applies it."""
+        if time_ms is not None and time_ms > self.since_ms:
+            self.since_ms = time_ms
+            self._revealed_retention_ms = None
+
+    def close(self, now_ms: int) -> None:
+        """Close the window until the next `renew`."""
+        self.renew(0, now_ms)
+
+    def renew(self, delete_retention_ms: int, now_ms: int) -> None:
+        """Set the end of the window from the lowest setting that the topic has had since `start_ms`."""
+        is_clock_behind = self.start_ms > now_ms
+        self._renew_at_ms = 0 if is_clock_behind else now_ms + _SETTINGS_MAX_AGE_MS  # the window's age is then unknown
+        self._renewed_start_ms = self.start_ms
+        self._retention_ms = delete_retention_ms
+        if self._revealed_retention_ms is not None:
+            self._retention_ms = min(delete_retention_ms, self._revealed_retention_ms)
+
+    def allow_skips_below(self, stop: int, time_ms: int) -> None:
+        """Stop checking the offsets below *stop*, which was the source's last stable offset at *time_ms*.
+
+        Either they are recorded as unverified, or the log is empty and the topic is not compacted any more. The window
+        for the later offsets starts at *time_ms*.
+        """
+        self._allowed_to = stop
+        self.since_ms = time_ms
+        self._revealed_retention_ms = None
+
+
+# --- Decides whether a truncation may have discarded the records for which compaction has removed others. No I/O.
+# Compaction removes a record only in favor of a later one with the same key, so a mirror normally accepts offsets
+# without a record, called *skips*. But each replica compacts on its own, and an unclean election can discard the later
+# record:
+#
+#     offset                  0 1 2 3
+#     replica A, the leader   a - w x     has compacted the x at offset 1
+#     replica B               a x w       is out of sync, and wins an unclean election
+#     replica A, afterwards   a - w z     was truncated to offset 3, and follows B
+#
+# The x at offset 1 is now the last value of its key, and only B has it. A mirror that fetches these offsets from A
+# never gets it. Nothing in A's log shows that, because a clean election and a later x would leave the same batches. The
+# skip need not be next to the truncation either. All that is known is that a truncation is followed by a new leader
+# epoch.
+#
+# So the offsets that are still to be fetched below the start of the current leader epoch are *doubtful* after an
+# election that the mirror has not kept up with (`has_missed_election`), and while the leader's log ends with a skip, as
+# a truncation can leave it. That alone is not reported, because the replica that serves them may have all their
+# records. But the log refuses a response with a skip among them, until resume_check.py has recorded them as unverified.
+#
+# What the source had before the first fetch is taken as it is, unless it ends with a skip. An old compacted topic has
+# skips before most of its elections.
+class DoubtfulBacklog(NamedTuple):
+    """The offsets [start, stop). The fields are saved in this order."""
+
+    start: int
+    stop: int
+    trusted_epoch: int | None
+    """The leader epoch that the election began, if there was only one. Only followers are truncated, so the leader of
+    that epoch is in no doubt."""
+
+    def find_skip(self, offset: int, headers: Iterable[BatchHeader]) -> int | None:
+        """Return the first of these offsets that may lack a record in the batches that were fetched at *offset*."""
+        for header in headers:
+            is_complete = header.count == header.next_offset - header.base_offset
+            first, stop = max(offset, self.start), header.base_offset if is_complete else header.next_offset
+            if first < min(stop, self.stop):
+                return first
+            offset = header.next_offset
+        return None
+
+
+def has_missed_election(*, elections: int, complete_ms: int | None, now_ms: int) -> bool:
+    """Return whether the mirror was down or behind during the *elections* since its last check.
+
+    *complete_ms* is the last time of this run at which nothing was left to fetch. A mirror that keeps up has each
+    record long before Kafka's cleaner, which needs a closed segment.
+    """
+    is_behind = complete_ms is None or now_ms - complete_ms >= GRACE_MS
+    return elections > 1 or (elections == 1 and is_behind)
+
+
+# --- partition
 class NotFetchable(TierdError):
     """A partition cannot be fetched at the moment. The message says why."""
 
@@ -167,3 +319,23 @@ class MirroredPartition:
         """Advance `complete_at` if the log has reached an end that the leader has reported earlier."""
         if self._target is not None and self.position >= self._target[0]:
             self.complete_at, self._target = self._target[1], None
+
+
+# --- The fetcher's interface to the archive, which the tierer implements.
+class MirrorArchive(Protocol):
+    """The methods raise TierdError."""
+
+    async def check_cluster(self, cluster_id: str) -> bool:
+        """Refuse a cluster other than the archive's. Return whether no earlier run has seen the source."""
+
+    async def record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
+        """Make the ranges durable. It does not wait for the bucket."""
+
+    async def find_recovery_point(self, part: PartitionId) -> int | None:
+        """Return a time at which the source had nothing that the bucket lacks, if one is known."""
+
+    async def find_source_id(self, topic_id: Uuid) -> Uuid | None:
+        """Return the source's id of a history, if that is archived. It is NO_ID if the source had none."""
+
+    async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
+        """Return the lowest archived `delete.retention.ms` that may have applied since *since_ms*, if one is known."""

@@ -18,24 +18,21 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tierd.base.backoff import Backoff
+from tierd.base.clock import Instant, to_wall_ms
 from tierd.base.errors import TierdError
-from tierd.base.grace_period import GracePeriod
 from tierd.base.ids import NO_ID
-from tierd.base.instant import Instant, to_wall_ms
+from tierd.base.retry import Backoff, GracePeriod
 from tierd.broker.broker import Broker
-from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
+from tierd.broker.partitions.log_startup import list_refetchable_gaps
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
-from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Moved, Stalled
 from tierd.mirror.compared_logs import describe_empty_response
 from tierd.mirror.continuity import ContinuityCheck, Truncated
-from tierd.mirror.partition import MirroredPartition, NotFetchable, may_be_routine
-from tierd.mirror.resume_check import ResumeCheck
+from tierd.mirror.partition import MirrorArchive, MirroredPartition, NotFetchable, may_be_routine
+from tierd.mirror.resume_check import ResumeCheck, StartOffsets
 from tierd.mirror.saved_state import SavedState
 from tierd.mirror.source import BACKOFF, Source
-from tierd.mirror.start_offsets import StartOffsets
-from tierd.remote.status.unverified import UnverifiedReason
+from tierd.remote.format.notices import UnverifiedReason
 from tierd.status.mirror_progress import FetchState, PartitionProgress
 from tierd.storage.errors import CorruptBatch, OffsetsSkipped, UnsupportedBatch
 

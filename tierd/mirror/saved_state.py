@@ -7,8 +7,7 @@ from typing import NamedTuple
 
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.mirror.doubtful_backlog import DoubtfulBacklog
-from tierd.mirror.partition import MirroredPartition
+from tierd.mirror.partition import DoubtfulBacklog, MirroredPartition
 from tierd.storage.format.batch_header import encode_header, parse_header
 
 _STATE_KEY, _TAILS_KEY, _EVIDENCE_KEY = "mirror.state", "mirror.tails", "mirror.evidence"

@@ -4,13 +4,17 @@ import asyncio
 import logging
 from collections.abc import Collection, Container, Iterator
 from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 
+from tierd.base.clock import Instant, to_wall_ms
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
-from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.base.instant import Instant, to_wall_ms
+from tierd.base.retry import GRACE_MS, GracePeriods
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.topics.mirror_mode import MirroredLogs
+from tierd.config.topic_settings import GIB, MIB
 from tierd.kafka_client.source_cluster import (
     ClusterMetadata,
     PartitionMetadata,
@@ -18,21 +22,24 @@ from tierd.kafka_client.source_cluster import (
     SourcePartition,
     TopicMetadata,
 )
-from tierd.mirror.archive_port import MirrorArchive
-from tierd.mirror.awaited_topics import AwaitedTopics
-from tierd.mirror.deleted_partition import list_abandoned_ends, record_unfetched
-from tierd.mirror.local_tail import LocalTail
-from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error, may_be_routine
+from tierd.mirror.fetch_limits import MAX_WAIT_MS, FetchLimits
+from tierd.mirror.partition import (
+    MirrorArchive,
+    MirroredPartition,
+    NotFetchable,
+    TombstoneWindow,
+    create_source_error,
+    may_be_routine,
+)
 from tierd.mirror.partition_task import PartitionTask
-from tierd.mirror.resume_check import list_unknown_transactions
-from tierd.mirror.saved_state import PendingRefetch, SavedState
+from tierd.mirror.resume_check import StartOffsets, list_unknown_transactions
+from tierd.mirror.saved_state import AwaitedTopic, PendingRefetch, SavedState
 from tierd.mirror.source import Source
-from tierd.mirror.start_offsets import StartOffsets
-from tierd.mirror.tombstone_window import TombstoneWindow
-from tierd.mirror.topic_identity import TopicIdentities
-from tierd.mirror.topic_plan import choose_topic_id
-from tierd.status.mirror_progress import MirrorProgress
-from tierd.status.source_expiry import RETENTION_SETTINGS, SourceRetention
+from tierd.mirror.topic_identity import TopicIdentities, choose_topic_id, find_earlier_ids, is_deleted
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.status.mirror_progress import RETENTION_SETTINGS, MirrorProgress, SourceRetention
+from tierd.tiering.interface.source_rules import judge_end
 
 log = logging.getLogger(__name__)
 
@@ -496,3 +503,206 @@ class Mirror:
                 await self._save_evidence()  # an upload and an eviction may follow at once
                 return failed
             await asyncio.sleep(_POLL_S)
+
+
+# --- Remembers the topics that the source has listed, but that have no local log yet. Event loop thread only.
+# A re-created topic waits until its predecessor is uploaded, and a mirror's first topics wait until the bucket has
+# accepted their cluster. If the source deletes such a topic first, it has an unknown end.
+@dataclass(frozen=True, slots=True)
+class AwaitedTopics:
+    """The topics that the source has listed, but that have no local log yet.
+
+    After `add` or `remove` has returned True, the caller must save *state*.
+    """
+
+    state: SavedState
+    source: Source
+    archive: MirrorArchive
+
+    def add(self, name: str, listed: TopicMetadata, local_id: Uuid | None, cluster_id: str | None = None) -> bool:
+        """Note *listed* unless it is the local topic of its name. Return whether that is new."""
+        is_unknown = not listed.error and listed.topic_id != NO_ID and listed.topic_id not in self.state.retired
+        if not is_unknown or (local_id is not None and self._is_history_of(local_id, listed.topic_id)):
+            return False
+        awaited = AwaitedTopic(name, len(listed.partitions), cluster_id)
+        is_new = self.state.awaited.get(str(listed.topic_id)) != awaited
+        self.state.awaited[str(listed.topic_id)] = awaited
+        return is_new
+
+    def _is_history_of(self, local_id: Uuid, source_id: Uuid) -> bool:
+        return find_earlier_ids(local_id, source_id, self.state.source_ids.get(local_id)) is not None
+
+    def remove(self, source_id: Uuid) -> bool:
+        """Call it when the topic has its logs. Return whether it was awaited."""
+        return self.state.awaited.pop(str(source_id), None) is not None
+
+    async def record_deleted(self, metadata: ClusterMetadata) -> None:
+        """Record the awaited topics whose deletion all brokers confirm. Raise TierdError or OSError."""
+        for key, awaited in list(self.state.awaited.items()):
+            name, topic_id = awaited.name, Uuid.parse(key)
+            if awaited.cluster_id not in (None, metadata.cluster_id):  # the bootstrap servers were wrong
+                self.remove(topic_id)
+                continue
+            if name in metadata.topics and metadata.topics[name].topic_id == topic_id:
+                continue
+            if not is_deleted(topic_id, await self.source.describe_on_each_broker(name)):
+                continue
+            parts = (PartitionId(topic_id, number) for number in range(awaited.partitions))
+            ends = [UnverifiedOffsets(name, part, 0, None, UnverifiedReason.UNKNOWN_END) for part in parts]
+            await self.archive.record_unverified(ends)
+            self.remove(topic_id)
+            await self.state.save()
+
+
+# --- Keeps a mirror's disk usage low when the source delivers faster than the bucket accepts. Event loop thread only.
+# The *local tail* is the part of the logs that is not uploaded yet, and so cannot be evicted. Limiting it must not lose
+# records that the source deletes meanwhile. So fetching pauses only while uploads make progress, and continues if they
+# stall or this check fails. It has no part in the rule of continuity.py, whose "tail" is a single batch header.
+#
+# This limit does not depend on the free space. `broker/maintenance/space_keeper.py` has the rule for a low disk.
+MAX_BACKLOG_BYTES = GIB
+STALLED_MS = 60_000
+"""Without an upload for this long, fetching continues, because the source may delete what the disk could hold."""
+_INTERVAL_S = 1.0
+_SCAN_BYTES = 16 * MIB
+"""The partitions are scanned after this much was fetched, so that an idle mirror does no work."""
+
+
+@dataclass(slots=True)
+class LocalTail:
+    """Pauses fetching while too much waits for its upload."""
+
+    broker: Broker
+    limits: FetchLimits
+    _scanned_bytes: int = 0
+    """`limits.fetched_bytes` at the last scan."""
+    _uploaded_offsets: int = 0
+    """The sum of the partitions' uploaded end offsets, which changes with every upload."""
+    _progress_ms: int = 0
+    """When a segment was last uploaded, or the backlog was last within its limit."""
+
+    async def run(self) -> None:
+        self._progress_ms = self.broker.partitions.clock.monotonic_ms()
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            try:
+                self.check()
+            except (TierdError, OSError) as error:
+                log.debug("cannot limit the local tail: %s", error)
+                self.limits.is_allowed.set()
+
+    def check(self) -> None:
+        has_fetched_enough = self.limits.fetched_bytes - self._scanned_bytes >= _SCAN_BYTES
+        is_paused = not self.limits.is_allowed.is_set()
+        if has_fetched_enough or is_paused:
+            self._scanned_bytes = self.limits.fetched_bytes
+            self._pause_or_resume_fetching()
+
+    def _list_partitions(self) -> list[Partition]:
+        return [partition for partition in self.broker.partitions if partition.tiered and not partition.offline]
+
+    def _pause_or_resume_fetching(self) -> None:
+        partitions = self._list_partitions()
+        now_ms = self.broker.partitions.clock.monotonic_ms()
+        is_over_limit = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
+        uploaded_offsets = sum(partition.copied_to or 0 for partition in partitions)
+        has_uploaded_since = uploaded_offsets != self._uploaded_offsets
+        if has_uploaded_since or not is_over_limit:
+            self._uploaded_offsets = uploaded_offsets
+            self._progress_ms = now_ms
+        have_uploads_stalled = now_ms - self._progress_ms >= STALLED_MS
+        if is_over_limit and not have_uploads_stalled:
+            self.limits.is_allowed.clear()
+        else:
+            self.limits.is_allowed.set()
+
+
+def _measure_backlog(partition: Partition) -> int:
+    """Return the size of the closed segments that wait for nothing but the bucket."""
+    local_log = partition.log
+    if local_log.settings.remote_log_copy_disable or local_log.settings.tierd_copy_lag_ms:
+        return 0
+    uploaded_to = partition.copied_to or 0
+    waiting = (segment for segment in local_log.closed() if uploaded_to < segment.next_base <= local_log.last_stable)
+    return sum(segment.size_bytes for segment in waiting)
+
+
+# --- Accounts for the last offsets of a partition whose topic the source has deleted.
+_MAX_SILENCE_MS = MAX_WAIT_MS + 400
+"""A longer time between two responses means that no request was waiting for records during some of it."""
+_LISTING_DELAYS_MS: dict[int, int] = {
+    ErrorCode.UNKNOWN_TOPIC_ID: 10_000,
+    ErrorCode.INCONSISTENT_TOPIC_ID: 10_000,
+    ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: 10_000,
+    ErrorCode.NOT_LEADER_OR_FOLLOWER: 2_000,
+}
+"""The errors that a deletion causes, and how soon the metadata must confirm it. An election causes the last one too."""
+_QUIET_MS = 200
+"""A producer that was active this shortly before a deletion may have written between the last two requests."""
+
+
+def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int, now_ms: int) -> list[UnverifiedOffsets]:
+    """Record the offsets that the source is known to have had as a gap, and return those that it may have had.
+
+    Fetching must have ended. *missing_ms* is the monotonic time at which the source first omitted the topic.
+    *now_ms* is the wall clock time.
+    """
+    partition = task.partition
+    cluster = task.source.metadata
+    has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
+    reported_end = max(partition.last_stable or 0, partition.high_watermark or 0)
+    # Records that follow an open transaction do not end a waiting request, so the reported end may be outdated.
+    had_all_records = not partition.is_behind and partition.position >= reported_end
+    was_idle = had_all_records and not partition.is_stopped and not partition.has_unknown_end
+    verdict = judge_end(
+        archived_to=partition.position,
+        seen_to=0 if _was_being_added(partition, now_ms) else reported_end,
+        is_confirmed=has_live_leader and was_idle and _was_followed_until(partition, missing_ms),
+    )
+    unverified = _list_compacted_end(partition)
+    partition.has_unknown_end = verdict.unverified_from is not None
+    if verdict.gap is not None:
+        first, stop = partition.start if partition.first_offset is None else partition.first_offset, verdict.gap[1]
+        logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
+    if verdict.unverified_from is not None:
+        # After a truncation in the source, the history lacks its records from an earlier offset on.
+        unverified.append(partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END))
+    return unverified
+
+
+def list_abandoned_ends(name: str, refetch: PendingRefetch) -> list[UnverifiedOffsets]:
+    """Return what a topic may have had that the source deleted before it was fetched again."""
+    topic_id = Uuid.parse(refetch.topic_id)
+    return [
+        UnverifiedOffsets(name, PartitionId(topic_id, number), start, None, UnverifiedReason.UNKNOWN_END)
+        for number, start in enumerate(refetch.missing_offsets)
+    ]
+
+
+def _list_compacted_end(partition: MirroredPartition) -> list[UnverifiedOffsets]:
+    """Return the doubtful offsets that the leader's log ended with, whose records another replica may have had."""
+    log_end = partition.local.log.log_end
+    stop = 0 if partition.doubtful is None else min(partition.doubtful.stop, partition.empty_to)
+    return [partition.unverified(log_end, stop, UnverifiedReason.CONTINUITY)] if log_end < stop else []
+
+
+def _was_being_added(partition: MirroredPartition, now_ms: int) -> bool:
+    """Return whether a new partition was deleted before its first fetch.
+
+    The mirror was not behind then. All its offsets are unverified, as if it had been deleted before it was found.
+    """
+    is_new = partition.unlisted_ms is not None and now_ms - partition.unlisted_ms < GRACE_MS
+    return is_new and partition.seen_ms is None
+
+
+def _was_followed_until(partition: MirroredPartition, missing_ms: int) -> bool:
+    """Return whether the partition was quiet, and had a Fetch request waiting until the deletion ended its session."""
+    if partition.seen_ms is None or partition.interrupted_ms is None:
+        return False
+    was_active = partition.appended_ms is not None and partition.interrupted_ms - partition.appended_ms < _QUIET_MS
+    was_waiting = partition.interrupted_ms - partition.seen_ms <= _MAX_SILENCE_MS
+    throttled_ms = partition.throttled_ms  # Kafka empties such a response, even if there are records
+    was_throttled = throttled_ms is not None and partition.interrupted_ms - throttled_ms <= _MAX_SILENCE_MS
+    max_delay_ms = _LISTING_DELAYS_MS.get(partition.interruption_code, 0)
+    was_ended_by_deletion = missing_ms - partition.interrupted_ms <= max_delay_ms
+    return was_waiting and was_ended_by_deletion and not was_active and not was_throttled

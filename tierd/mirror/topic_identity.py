@@ -1,29 +1,29 @@
-"""Tracks which topic of the source each history belongs to, also when an upgrade gives the source topic ids.
-
-A history that began without an id keeps its local id, and adopts the source's if its logs continue there.
-Event loop thread only.
-"""
+"""Decides which local history continues each topic of the source."""
 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Container, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.source_cluster import PartitionMetadata, TopicMetadata
-from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.continuity import ContinuityCheck, Truncated
-from tierd.mirror.partition import NotFetchable
+from tierd.mirror.partition import MirrorArchive, NotFetchable
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.saved_state import SavedState
 from tierd.mirror.source import Source
-from tierd.mirror.topic_plan import find_earlier_ids, is_deleted
-from tierd.remote.status.unverified import UnverifiedReason
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.topic_files import hash_id, next_history_id
 
 log = logging.getLogger(__name__)
 
+# --- Tracks which topic of the source each history belongs to, also when an upgrade gives the source topic ids.
+# A history that began without an id keeps its local id, and adopts the source's if its logs continue there.
+# Event loop thread only.
 _MAX_RETRIES = 4
 """After these, a batch that cannot be read leaves an unverified range instead of delaying the topic."""
 
@@ -102,3 +102,48 @@ class TopicIdentities:
         except (TierdError, OSError) as error:
             return error
         return check
+
+
+# --- Decides which local topic continues a topic of the source. No I/O.
+# A history is one local topic from its creation to its retirement. The first history of a topic has the source's topic
+# id. Each further one has a hash of the previous id, so the bucket alone shows which topic of the source it belongs to.
+# A history that began before the source had topic ids keeps an assigned id (see `topic_identity`).
+_MAX_HISTORIES = 1000
+
+
+def _history_ids(first: Uuid) -> Iterator[Uuid]:
+    while True:
+        yield first
+        first = next_history_id(first)
+
+
+def choose_topic_id(name: str, source_id: Uuid, retired: Container[Uuid], now_ms: int) -> Uuid:
+    """Return the id of a new history. The id of a *retired* one is never used again, because the bucket has it."""
+    first = hash_id(f"{name} {now_ms}".encode()) if source_id == NO_ID else source_id
+    return next(topic_id for topic_id in _history_ids(first) if topic_id not in retired)
+
+
+def find_earlier_ids(local_id: Uuid, source_id: Uuid, known_id: Uuid | None = None) -> list[Uuid] | None:
+    """Return the histories of the source's topic before *local_id*, or None if that belongs to another topic.
+
+    *known_id* is the source's id that is recorded for *local_id*.
+    """
+    if source_id == NO_ID:
+        return []
+    earlier: list[Uuid] = []
+    for topic_id in islice(_history_ids(source_id), _MAX_HISTORIES):
+        if topic_id == local_id:
+            return earlier
+        earlier.append(topic_id)
+    return [] if source_id == known_id else None
+
+
+def is_deleted(local_id: Uuid, reports: Iterable[TopicMetadata | None], known_id: Uuid | None = None) -> bool:
+    """Return whether every broker states that the topic does not exist or has another id. A denial proves nothing."""
+
+    def proves_deletion(topic: TopicMetadata | None) -> bool:
+        if topic is None or topic.error:
+            return topic is not None and topic.error == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        return find_earlier_ids(local_id, topic.topic_id, known_id) is None
+
+    return {proves_deletion(topic) for topic in reports} == {True}

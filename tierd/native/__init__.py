@@ -22,10 +22,10 @@ DISABLING_VARIABLE = "TIERD_NO_EXTENSIONS"
 MODULES = (
     "tierd.storage.format.record_walk",
     "tierd.storage.format.batch_walk",
-    "tierd.archive.records.packed_records",
-    "tierd.tools.export.line_writer",
-    "tierd.archive.key_index.hashes",
-    "tierd.archive.records.shared_keys",
+    "tierd.query.records.packed_records",
+    "tierd.query.export.line_writer",
+    "tierd.reader.key_hashes",
+    "tierd.query.latest.shared_keys",
     "tierd.storage.fs.group_fsync",
 )
 """Those that take longest to compile come first."""

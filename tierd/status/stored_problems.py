@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span, merge_spans, subtract
 from tierd.config.topic_names import is_repartition_topic
-from tierd.remote.status.gap_holders import describe_holders
-from tierd.remote.status.views import RemotePartition
+from tierd.remote.format.views import RemotePartition, describe_holders
 from tierd.status.problems import Problem, ProblemKind
 
 LOGGED_GAP_REMEDY = "restart tierd to recover them from the write-ahead log"

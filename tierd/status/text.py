@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from tierd.base.text import printable
-from tierd.config.prices import Prices
-from tierd.remote.status.views import WaitReason
+from tierd.config.bucket import Prices
+from tierd.remote.format.views import WaitReason
 
 _MAX_MESSAGE_CHARS = 4_000
 _LONG_NAME = re.compile(r"(?P<endpoint>\S{0,8}https?://[^\s/]+)|\S{61,}")

@@ -18,7 +18,7 @@ from tierd.cli.common.server_process import ServerProcess, ServerStartFailed, en
 from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.remote.status.views import ClaimState
+from tierd.remote.format.views import ClaimState
 from tierd.status.problems import ProblemKind
 from tierd.testing.s3_servers import DEFAULT_TIMEOUT_S, S3Bucket, check_bucket, run_minio, run_moto
 

@@ -6,12 +6,11 @@ from functools import partial
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
-from tierd.tiering.upload.kafka_log import KafkaLog
-from tierd.watch.log_dirs.log_dir_scanner import ScanResult
-from tierd.watch.model.change_feed import ChangeFeed
-from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement, Replica
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.tiering.context.source_policies import DeleteRetentionHistory
+from tierd.tiering.upload.segment_slice import KafkaLog
+from tierd.watch.log_dir_scanner import ScanResult
+from tierd.watch.model.replicas import ChangeFeed, ClusterTopic, EndOffsets, Placement, Replica
 
 
 @dataclass(slots=True)

@@ -4,12 +4,12 @@ import os
 import threading
 from functools import partial
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import Uuid
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.catalog import ARCHIVE_ID, Catalog
+from tierd.remote.format import claims
+from tierd.remote.format.claims import Archive, check_archive, create_archive, read_archive
+from tierd.remote.stores.factory import Bucket
 
 
 def join_archive(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:

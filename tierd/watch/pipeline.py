@@ -3,7 +3,7 @@
 Event loop only. Pinning needs only the disk, polling needs the cluster, and the last two stages need the bucket. Each
 stage runs in its own task and wakes the next, so an unresponsive bucket or cluster never stops pinning. The `Depth` of
 a round says how much is read from the disk and the cluster; the stages then process the partitions that have changed.
-Only a round that has found a truncation waits for the bucket, and then briefly (`truncated_tails.py`).
+Only a round that has found a truncation waits for the bucket, and then briefly (`pins/stranded_pins.py`).
 """
 
 import asyncio
@@ -16,16 +16,14 @@ from functools import partial
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.reports.recovery_points import find_archived_end
+from tierd.tiering.snapshots.recovery_points import find_archived_end
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
 from tierd.watch.deletion.topic_ends import TopicEnds
 from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.leader.unarchived_partitions import UnarchivedPartitions
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.replicas import EndOffsets
-from tierd.watch.model.rounds import FULL_ROUND, Depth, Round, Wakeup
+from tierd.watch.model.replicas import FULL_ROUND, Depth, EndOffsets, Round, Subscription, Wakeup
 from tierd.watch.partition_updates import PartitionUpdates, describe_replica
 from tierd.watch.pins.pin_manager import PinManager
 from tierd.watch.repair.gap_filler import GapFillScheduler

@@ -5,68 +5,61 @@ the instances of one cluster share a bucket.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.clock import Clock
-from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.remote.backends import describe_backend
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.features.server import describe_backend
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.remote.format.topic_files import TopicHistory
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
 from tierd.remote.object_keys import TopicFileKey
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.admin.key_rotation import warn_of_missing_kept_keys
-from tierd.tiering.admin.why import Explanation
-from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
-from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.tiering.engine.base_tierer import BaseTierer
-from tierd.tiering.engine.periodic_jobs import Job
-from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
-from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
-from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
-from tierd.tiering.model.local_tier import ExternalLocalTier
-from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.reports.notice_tracker import NoticeTracker
-from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.context.bucket_probe import has_conditional_writes, report_capabilities
+from tierd.tiering.engine.base_tierer import BaseTierer, Job
+from tierd.tiering.interface.options import ExternalLocalTier, TiererOptions
+from tierd.tiering.key_rotation import warn_of_missing_kept_keys
+from tierd.tiering.snapshots.metadata_archiver import MetadataArchiver
+from tierd.tiering.snapshots.metadata_client import MetadataClient
+from tierd.tiering.snapshots.metadata_merge import ArchiveIds
+from tierd.tiering.snapshots.metadata_reader import MetadataReader
+from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory
+from tierd.tiering.snapshots.report_writer import NoticeTracker
+from tierd.tiering.startup.owner_check import require_key_ids
 from tierd.tiering.upload.segment_slice import is_early
+from tierd.tiering.why import Explanation
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.bucket_owner_check import join_archive
 from tierd.watch.cluster.archive_scope import ArchiveScope
-from tierd.watch.cluster.broker_access import BrokerAccess
+from tierd.watch.cluster.cluster_client import BrokerAccess
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver, load_assigned_ids
-from tierd.watch.deletion.deleted_pins import DeletedPins
-from tierd.watch.deletion.in_sync_check import InSyncCheck
-from tierd.watch.deletion.removed_replicas import RemovedReplicas
+from tierd.watch.deletion.removed_replicas import DeletedPins, InSyncCheck, RemovedReplicas
 from tierd.watch.deletion.topic_ends import TopicEnds
-from tierd.watch.kafka_metadata import WatchedCluster
-from tierd.watch.leader.leader_ownership import LeaderOwnership
+from tierd.watch.leader.leader_takeover import LeaderOwnership
 from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.leader.unarchived_partitions import UnarchivedPartitions
-from tierd.watch.log_dirs.inotify_trigger import InotifyTrigger
-from tierd.watch.model.change_feed import ChangeFeed
-from tierd.watch.model.replicas import EndOffsets
-from tierd.watch.model.tiered_topics import TieredTopics
-from tierd.watch.pins.compared_pages import download_compared_pages
-from tierd.watch.pins.pin_limits import DroppedPins
-from tierd.watch.pins.pin_manager import PinManager
-from tierd.watch.pins.pin_space_warnings import PinSpaceMonitor
+from tierd.watch.log_dir_scanner import InotifyTrigger
+from tierd.watch.model.excluded_topics import TieredTopics
+from tierd.watch.model.replicas import ChangeFeed, EndOffsets
+from tierd.watch.pins.pin_manager import PinManager, download_compared_pages
+from tierd.watch.pins.pin_space import PinSpaceMonitor
+from tierd.watch.pins.release_check import DroppedPins
 from tierd.watch.pipeline import WatchPipeline
-from tierd.watch.repair.cluster_gaps import ClusterGaps
+from tierd.watch.repair.cluster_gaps import ClusterGaps, WatchKeyRotation
 from tierd.watch.repair.gap_filler import GapFiller, GapFillScheduler
-from tierd.watch.repair.key_rotation import WatchKeyRotation
-from tierd.watch.reports.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
-from tierd.watch.reports.node_reporter import NodeReporter
-from tierd.watch.reports.stopped_topics import StoppedTopicTracker
-from tierd.watch.reports.topic_exclusions import TopicExclusions
-from tierd.watch.reports.unacquired_status import UnacquiredStatus
+from tierd.watch.reports.node_reporter import NodeReporter, StoppedTopicTracker, TopicExclusions
+from tierd.watch.reports.unacquired_status import PartitionBacklog, UnacquiredStatus, UploadRate, describe_backlog
 
 _THREADS = 6
 """One each for disk scans, cluster queries, queries of other brokers, end offsets, offset commits and commands."""
@@ -363,3 +356,31 @@ class WatchTierer(BaseTierer):
         self.kafka_metadata.close()
         await self.pin_manager.release_check.close()
         await super()._on_stopping()
+
+
+# --- Tells the archiver of Kafka's group offsets and topic settings which cluster and topic ids watch mode archives.
+@dataclass(frozen=True, slots=True)
+class WatchedCluster:
+    """Implements `ArchivedCluster`."""
+
+    ids: TopicIdResolver
+    record_missed: Callable[[Sequence[KafkaTopicSettings]], Awaitable[None]]
+    """See `TopicEnds`."""
+
+    @property
+    def cluster_id(self) -> str | None:
+        return self.ids.log_dirs.cluster_id
+
+    def describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
+        broker = self.ids.broker
+        replicas = broker.last_scan.replicas
+        local = (replicas.by_id[part] for name in histories for part in replicas.by_topic.get(name, ()))
+        return ArchiveIds(
+            archived={part.topic_id for part in self.ids.inventory.heads},
+            histories=histories,
+            confirmed={r.id.topic_id for r in local if broker.is_in_sync(r) and self.ids.is_confirmed(r)},
+        )
+
+    async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """The leader of each topic's first partition writes its topic file, from a poll of its own."""
+        await self.record_missed(topics)

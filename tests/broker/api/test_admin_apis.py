@@ -13,10 +13,9 @@ from broker.running import RunningBroker, running
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import TopicPartition
-from tierd.broker.api import delete_records as delete_records_api
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.api import topics as delete_records_api
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.views import Claim, ClaimState
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 SET, DELETE, APPEND, SUBTRACT = range(4)

@@ -8,8 +8,7 @@ import pytest
 
 from broker.client import Client
 from broker.running import RunningBroker, running
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 CLUSTER, TOPICS = ApiKey.DESCRIBE_CLUSTER, ApiKey.DESCRIBE_TOPIC_PARTITIONS
 

@@ -8,10 +8,10 @@ import pytest
 from broker.client import Client, request_frame
 from broker.running import RunningBroker, running
 from tierd.base.session import Session
-from tierd.broker.api.large_response_limiter import LARGE_RESPONSE_ROWS, LargeResponseLimiter
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.generic_codec import decode_control
-from tierd.wire.header import parse_request_header
+from tierd.broker.api.dispatcher import LARGE_RESPONSE_ROWS, LargeResponseLimiter
+from tierd.protocol.codes import ApiKey
+from tierd.protocol.generic_codec import decode_control
+from tierd.protocol.primitives import parse_request_header
 
 CLIENTS = 12
 

@@ -10,8 +10,7 @@ import pytest
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from kit.golden import golden
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import API, ApiKey, ErrorCode
 
 ELECT, RESOURCES, EPOCHS = ApiKey.ELECT_LEADERS, ApiKey.LIST_CONFIG_RESOURCES, ApiKey.OFFSET_FOR_LEADER_EPOCH
 TOPIC, BROKER, CLIENT_METRICS = 2, 4, 16

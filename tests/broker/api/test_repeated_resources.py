@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 REPEATS = 3_000
 

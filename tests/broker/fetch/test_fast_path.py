@@ -15,8 +15,8 @@ from broker.client import Client, batch, request_frame
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, running
 from tierd.base.session import NO_SESSION
+from tierd.protocol.primitives import parse_request_header
 from tierd.storage.view import LogSlice
-from tierd.wire.header import parse_request_header
 
 SMALL = {"internal_segment_bytes": "6000", "index_interval_bytes": "300"}
 MAX_BYTES_VALUES = (0, 1, 60, 300, 700, 2000, 5900, 1 << 20, 2**31 - 1)

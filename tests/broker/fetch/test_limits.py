@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import running
-from tierd.broker.fetch.limits import LargeFetchLimiter
+from tierd.broker.fetch.remote_reads import LargeFetchLimiter
 
 PARTS = 120
 """More than are read without yielding."""

@@ -14,7 +14,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.broker.fetch import handler
 from tierd.broker.fetch.remote_reads import QUICK_READ_MS
 from tierd.broker.partitions.partition import Partition
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 SMALL = len(batch())
 LARGE = len(batch(size=2000))

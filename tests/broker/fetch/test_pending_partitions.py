@@ -19,10 +19,9 @@ from kit.seeds import seeds
 from tierd.broker.fetch.partition_reader import PartitionReader
 from tierd.broker.fetch.session import REVALIDATE_MS
 from tierd.broker.security.acl_binding import AclBinding, AclFilter
-from tierd.config.authorization import AccessSettings
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ErrorCode, Operation, PatternType, PermissionType, ResourceType
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
-from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 4
 TOPICS = {"tiered": {}, "local": {"remote_storage_enable": "false", "retention_bytes": "1"}}

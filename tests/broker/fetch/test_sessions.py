@@ -8,10 +8,10 @@ import pytest
 from broker.client import Client, batch
 from broker.running import RunningBroker
 from kit.fakes.clock import FakeClock
-from tierd.broker.fetch import session_cache
-from tierd.broker.fetch.session_cache import EVICT_AFTER_MS, FetchSessionCache
-from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
+from tierd.broker.fetch import session as session_cache
+from tierd.broker.fetch.session import EVICT_AFTER_MS, FetchSessionCache
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.fetch import FetchPartition, FetchRequest, PartitionFetched
 
 BY_NAME, BY_ID = 12, 13
 

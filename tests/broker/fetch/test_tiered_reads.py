@@ -13,8 +13,8 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, running
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.broker.fetch import list_offsets, remote_reads
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.views import Claim, ClaimState
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 

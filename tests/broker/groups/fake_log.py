@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.common.coordinator_ports import TopicLayout
+from tierd.broker.common.ports import TopicLayout
 from tierd.storage.format.batch import assign_offset_and_epoch, iter_batches
 
 

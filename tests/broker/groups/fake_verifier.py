@@ -2,7 +2,7 @@
 
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 
 class FakeVerifier:

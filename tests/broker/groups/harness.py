@@ -11,17 +11,15 @@ from kio.index import load_request_schema
 
 from kit.fakes.clock import FakeClock
 from tierd.broker.groups.admin_handlers import GroupAdminHandlers
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.broker.groups.classic_member_adapter import ClassicMemberAdapter
+from tierd.broker.groups.classic_model import GroupLimits
 from tierd.broker.groups.consumer_group_handlers import ConsumerGroupHandlers
-from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
+from tierd.broker.groups.consumer_group_manager import ClassicMemberAdapter, ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.membership_handlers import GroupHandlers
 from tierd.broker.transactions.ports import TransactionVerifier
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import make_response
-from tierd.wire.header import RequestHeader
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.generic_codec import make_response
+from tierd.protocol.primitives import RequestHeader
 
 from .fake_log import FakeLog, FakeNodes, FakeTopics
 from .fake_verifier import FakeVerifier

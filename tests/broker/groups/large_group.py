@@ -5,8 +5,7 @@ import json
 from collections.abc import Iterable
 from typing import Any, Final
 
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 from .harness import CoordinatorHarness, join, ms, request, sync
 

@@ -8,11 +8,10 @@ import pytest
 from kio.index import load_response_schema
 from kio.serial import entity_reader
 
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control
-from tierd.wire.header import parse_request_header
-from wire.frames import recorded
+from protocol.frames import recorded
+from tierd.protocol.codes import API, ApiKey, ErrorCode
+from tierd.protocol.generic_codec import decode_control
+from tierd.protocol.primitives import parse_request_header
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, join, request, run, single_member, sync
 

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.classic_model import GroupLimits
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, join, ms, request, run, single_member, sync
 

@@ -9,13 +9,12 @@ from confluent_kafka.admin import AdminClient
 from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.clients import traffic
-from tierd.broker.groups.classic.model import GroupRecord
-from tierd.broker.groups.record_codec import decode_group
+from tierd.broker.groups.classic_model import GroupRecord
+from tierd.broker.groups.log_replay import decode_group
 from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.offset_records import decode_key
 from tierd.storage.format.records import iter_records
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import decode_key
 
 
 @pytest.fixture

@@ -11,10 +11,9 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.config.coordinators import GroupSettings
+from tierd.config.model import GroupSettings
 from tierd.config.topic_settings import MIB
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 JOIN, SYNC, COMMIT, LEAVE = ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.OFFSET_COMMIT, ApiKey.LEAVE_GROUP
 V3 = 3

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from broker.groups.consumer.fake_consumer import Consumer
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.classic_model import GroupLimits
+from tierd.protocol.codes import ErrorCode
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, run
 from .large_group import LargeGroup

@@ -9,10 +9,9 @@ from kio.index import load_response_schema
 from kio.serial import entity_reader
 
 from kit.golden import golden
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control
-from tierd.wire.header import parse_request_header
+from tierd.protocol.codes import API, ApiKey, ErrorCode
+from tierd.protocol.generic_codec import decode_control
+from tierd.protocol.primitives import parse_request_header
 
 from .harness import CoordinatorHarness, join, ms, request, run, single_member, sync
 

@@ -4,10 +4,9 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.broker.groups.offset_backup import OffsetBackup
-from tierd.broker.groups.offset_restore import RestoreCounts, restore
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
-from tierd.remote.status.views import Claim, ClaimState
+from tierd.broker.groups.offset_backup import OffsetBackup, RestoreCounts, restore
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, parse_groups
+from tierd.remote.format.views import Claim, ClaimState
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, run
 

@@ -5,17 +5,16 @@ from types import SimpleNamespace
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
-from tierd.archive.wal.group_offsets import read_wal_groups
-from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.groups.offset_backup import OffsetBackup
-from tierd.broker.groups.offset_changes import OffsetChanges
+from tierd.broker.groups.offset_backup import OffsetBackup, OffsetChanges
+from tierd.reader.wal.group_offsets import read_wal_groups
+from tierd.reader.wal.tail import read_wal_tail
 from tierd.remote.crc import crc32c
+from tierd.remote.format.views import Claim, ClaimState
 from tierd.remote.object_keys import Keys, Series
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.remote.store_factory import Bucket
-from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
+from tierd.remote.stores.factory import Bucket
+from tierd.tiering.wal.record_keeper import WalGroupTracker
 
 from .harness import CoordinatorHarness, commit, error_of_commit, run
 from .test_offset_backup import offsets

@@ -6,10 +6,9 @@ from typing import Any
 import pytest
 
 from tierd.base.clock_guard import ClockGuard
-from tierd.broker.groups.offset_expiration import OffsetExpiration
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import CommitKey, OffsetCommit
+from tierd.broker.groups.admin_handlers import OffsetExpiration
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.offset_records import CommitKey, OffsetCommit
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, join, ms, request, run, single_member, sync
 from .test_admin_handlers import listed, member_reading

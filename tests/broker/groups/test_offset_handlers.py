@@ -2,8 +2,8 @@
 
 import pytest
 
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.classic_model import GroupLimits
+from tierd.protocol.codes import ErrorCode
 
 from .harness import CoordinatorHarness, commit, error_of_commit, fetched, ms, run, single_member
 

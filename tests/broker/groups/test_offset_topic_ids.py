@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from broker.client import Client
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 COMMIT, FETCH, METADATA, FIND = 8, 9, 3, 10
 UNKNOWN = UUID(int=77)

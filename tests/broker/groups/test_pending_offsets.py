@@ -1,11 +1,11 @@
 """Pending transactional offsets, and the effect of markers on them during replay."""
 
 from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.pending_offsets import PendingOffsets
+from tierd.broker.groups.shard import PendingOffsets
+from tierd.protocol.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
-from tierd.wire.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
 
 A, B = CommitKey("g", "t", 0), CommitKey("g", "t", 1)
 

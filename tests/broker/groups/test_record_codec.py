@@ -9,13 +9,10 @@ from hypothesis import strategies as st
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.broker.common.key_partitioner import partition_of
-from tierd.broker.groups.classic.model import GroupRecord, MemberRecord
-from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.record_codec import decode_group, encode_group
-from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
-from tierd.storage.format.records import Record, iter_records
-from tierd.wire.offset_records import (
+from tierd.broker.common.ports import partition_of
+from tierd.broker.groups.classic_model import GroupRecord, MemberRecord
+from tierd.broker.groups.log_replay import GroupReplay, decode_group, encode_group
+from tierd.protocol.offset_records import (
     CommitKey,
     OffsetCommit,
     decode_commit,
@@ -24,6 +21,8 @@ from tierd.wire.offset_records import (
     encode_commit_key,
     encode_group_key,
 )
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
+from tierd.storage.format.records import Record, iter_records
 
 TRANSACTIONAL = 0x10
 

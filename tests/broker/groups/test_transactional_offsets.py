@@ -4,13 +4,12 @@ from typing import Any
 
 import pytest
 
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.broker.groups.transactional_offsets import TransactionalOffsets
+from tierd.broker.groups.classic_model import GroupLimits
+from tierd.broker.groups.offset_handlers import TransactionalOffsets
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.offset_records import CommitKey, encode_commit_key
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.format.records import iter_records
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import CommitKey, encode_commit_key
 
 from .fake_log import FakeLog
 from .fake_verifier import FakeVerifier

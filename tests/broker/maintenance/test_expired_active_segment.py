@@ -9,7 +9,7 @@ from kit.builders.legacy import with_max_timestamp
 from kit.fakes.clock import FakeClock
 from tierd.broker.maintenance import housekeeping
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.status.views import RemotePartition
+from tierd.remote.format.views import RemotePartition
 
 MINUTE_MS = 60_000
 

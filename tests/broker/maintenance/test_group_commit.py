@@ -19,16 +19,15 @@ from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from kit.harnesses.daemon_ops import until
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.broker.maintenance import housekeeping
 from tierd.broker.maintenance.group_commit import MAX_ENTRY_BYTES
 from tierd.broker.partitions.data_dirs import NoDirectoryLeft
 from tierd.config.model import Settings
-from tierd.remote.wal.cut import CutResult
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.wal.tables import CutResult
 from tierd.storage.format.file_names import COMMIT_JOURNAL
 from tierd.storage.logdir import commit_journal
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 CACHE = {"tierd_acks_durability": "cache"}
 OFFSET_COMMIT = {

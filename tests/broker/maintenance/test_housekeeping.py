@@ -13,11 +13,11 @@ from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.maintenance import housekeeping, tierer_callbacks
-from tierd.broker.maintenance.untiered_retention import log_start_after_retention
+from tierd.broker.maintenance.space_keeper import log_start_after_retention
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.status.views import RemotePartition
-from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.remote.format.views import RemotePartition
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.format.metadata_files import read_checkpoint
 from tierd.storage.logdir.offset_checkpoints import LogStartUpdate
 from tierd.storage.view import PartitionView, SegmentView
 

@@ -19,15 +19,15 @@ from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.harnesses.compaction import COMPACTED, flush, records
 from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.clock_guard import ClockGuard
-from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import Counters
+from tierd.broker.maintenance.group_commit import LogFlusher
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
-from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.format.file_names import Suffix

@@ -10,7 +10,7 @@ import pytest
 from broker.client import Client, batch, offsets_of
 from broker.partitions.test_data_dirs import ALTER_DIRS, Broker, broker, dirs, fail, started
 from tierd.broker.partitions.registry import MoveRow
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 __all__ = ["broker"]
 

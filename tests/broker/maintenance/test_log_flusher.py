@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
-from tierd.broker.maintenance.log_flusher import FLUSH_THREADS, LogFlusher
+from tierd.broker.maintenance.group_commit import FLUSH_THREADS, LogFlusher
 from tierd.storage.log.flush import FlushJob
 
 WAIT_S = 30

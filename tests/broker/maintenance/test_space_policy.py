@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.broker.maintenance.space_policy import plan_rolls
+from tierd.broker.maintenance.space_keeper import plan_rolls
 from tierd.config.topic_settings import MIB
 
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.broker.network.request_memory import RequestMemoryPool
-from tierd.wire.frame_buffer import INITIAL_CAPACITY_BYTES, LENGTH_BYTES, STEADY_CAPACITY_BYTES
+from tierd.broker.network.receiver import RequestMemoryPool
+from tierd.protocol.frame_buffer import INITIAL_CAPACITY_BYTES, LENGTH_BYTES, STEADY_CAPACITY_BYTES
 
 MIB = 1024 * 1024
 LARGEST = 100 * MIB

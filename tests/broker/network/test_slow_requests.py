@@ -11,9 +11,8 @@ from broker.running import RunningBroker, settings
 from kit.fakes.blocking_disk import BlockingDisk
 from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
-from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.network.server import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 MESSAGE = "requests are slow to complete"
 

@@ -10,8 +10,7 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, running, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 
 @pytest.mark.parametrize("name", ["t.bak-0", "a-1"])

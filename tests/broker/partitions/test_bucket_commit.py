@@ -8,12 +8,11 @@ from broker.client import Client, batch, offsets_of
 from broker.manual_cuts import BUCKET, wal_broker
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
-from tierd.broker.monitoring.refused_writes import list_unacknowledged_topics
+from tierd.broker.monitoring.problems import list_unacknowledged_topics
 from tierd.broker.network import connection
 from tierd.broker.partitions.bucket_commit import STALLED_MS
-from tierd.remote.status.views import ClaimState
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.views import ClaimState
 
 
 @pytest.fixture

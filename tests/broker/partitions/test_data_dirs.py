@@ -19,9 +19,9 @@ from tierd.broker.partitions.data_dirs import NoDirectoryLeft, unusable_data_dir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, settings_for
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.wire.errors import ErrorCode
 
 METADATA, DELETE, ALTER_DIRS, DESCRIBE_DIRS = 3, 20, 34, 35
 

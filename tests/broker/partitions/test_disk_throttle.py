@@ -12,9 +12,8 @@ from kit.fakes.clock import FakeClock
 from tierd.broker.partitions import disk_throttle
 from tierd.broker.partitions.data_dirs import DataDir, LowSpace
 from tierd.broker.partitions.disk_throttle import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.fs.disk_space import DiskSpace
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 
 @pytest.mark.parametrize(

@@ -14,17 +14,17 @@ from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, fill, slice_b
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.monitoring.problems import collect_stored_offsets
-from tierd.broker.partitions import gap_resolver
+from tierd.broker.partitions import log_startup
 from tierd.broker.partitions.log_startup import UNCORRECTED, begin_partition, defer_startup
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.views import RemotePartition
+from tierd.remote.format.views import RemotePartition
 from tierd.status.problems import ProblemKind
 from tierd.status.stored_problems import find_stored_problems
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.format.snapshot_file import encode_snapshot
-from tierd.storage.segment.repair_queue import RepairTask
+from tierd.storage.segment.index_rebuild import RepairTask
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 from tierd.storage.view import LogSeed, PartitionView
 
@@ -96,7 +96,7 @@ async def _until_moved(partition: Partition) -> None:
 
 @pytest.fixture
 def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gap_resolver, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(log_startup, "RETRY_DELAY_S", 0.01)
 
 
 @pytest.mark.parametrize("read_again", [True, False])
@@ -316,7 +316,7 @@ def test_gap_with_lost_aborts_waits_until_the_bucket_returns_its_snapshot(tmp_pa
         id=partition.id, start=0, copied_to=1, log_start=0, size_bytes=5, leader_epoch=None
     )
     seeds = [RemoteUnavailable("down"), LogSeed(encode_snapshot([]), b"", needs_thaw=True), LogSeed(snapshot, b"")]
-    resolver = gap_resolver.GapResolver(partition, Mock(seed=AsyncMock(side_effect=seeds)))
+    resolver = log_startup.GapResolver(partition, Mock(seed=AsyncMock(side_effect=seeds)))
     assert [asyncio.run(resolver.resolve()) for _ in seeds] == [False, False, True]
     assert (log.gaps, log.undecided_ranges) == (((1, 2),), ((0, 1),))
     directory.close(clean=False)

@@ -10,10 +10,9 @@ import pytest
 
 from kit.builders.logs import SMALL, TP, DataDirectory, fill
 from kit.fakes.clock import FakeClock
-from tierd.base.backoff import Backoff
-from tierd.base.errors import RemoteUnavailable
-from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.errors import Exit, RemoteUnavailable, exit_code_for
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.retry import Backoff
 from tierd.broker.maintenance import tierer_callbacks
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
 from tierd.broker.partitions import log_startup
@@ -23,9 +22,9 @@ from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition
-from tierd.storage.format.checkpoint_files import encode_epochs, parse_checkpoint
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.format.metadata_files import encode_epochs, parse_checkpoint
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.view import LogSeed, PartitionView
 

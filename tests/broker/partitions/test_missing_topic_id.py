@@ -10,10 +10,9 @@ from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.builders.logs import batch
 from tierd.broker.monitoring.problems import list_problems
-from tierd.config.coordinators import TransactionSettings
+from tierd.config.model import TransactionSettings
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.status.problems import ProblemKind
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 ONE_PARTITION: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
 METADATA = "partition.metadata"

@@ -19,22 +19,21 @@ from kit.builders.logs import batch as log_batch
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
-from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
+from tierd.base.files import Disk
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.broker.common.counters import Counters
-from tierd.broker.maintenance.group_commit import GroupCommitter
+from tierd.broker.common.error_codes import Counters
+from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
-from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.partitions.data_dirs import unusable_data_dir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import MoveRow, Registry, TopicRow
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow
 

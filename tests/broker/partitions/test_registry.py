@@ -9,7 +9,7 @@ import pytest
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.topic_changes import RevisedConfig
 
 ID = Uuid(b"0123456789abcdef")
 ROW = TopicRow(id=ID, name="orders", partitions=3, created_ms=17, config={"retention.ms": "1"})

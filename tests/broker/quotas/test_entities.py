@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.broker.quotas.entities import (
+from tierd.broker.quotas.manager import (
     ClientQuota,
     Entity,
     QuotaType,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.broker.quotas.rates import SampledRate, TokenBucket
+from tierd.broker.quotas.manager import SampledRate, TokenBucket
 
 WINDOWS, MS = 11, 1000
 

@@ -6,11 +6,10 @@ import pytest
 from kio.index import load_response_schema
 
 from tierd.broker.quotas.throttling import with_throttle_time
-from tierd.wire.api_versions import API, ApiKey, has_flexible_header
-from tierd.wire.fetch import encode_fetch_response
-from tierd.wire.generic_codec import encode_control, make_response
-from tierd.wire.produce import PartitionProduced, encode_produce_response
-from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
+from tierd.protocol.codes import API, ApiKey, has_flexible_header
+from tierd.protocol.fetch import encode_fetch_response
+from tierd.protocol.generic_codec import DecodeCursor, encode_control, field_specs, get_reader, make_response
+from tierd.protocol.produce import PartitionProduced, encode_produce_response
 
 EVERY = [
     (key, version)

@@ -9,9 +9,8 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
-from tierd.config.authorization import AccessSettings
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 USER, CLIENT = ("user", "ANONYMOUS"), ("client-id", "test")
 SHORT = AccessSettings(quota_windows=2)

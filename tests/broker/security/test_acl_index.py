@@ -3,8 +3,8 @@
 import pytest
 
 from tierd.broker.security.acl_binding import AclBinding
-from tierd.broker.security.acl_index import AccessRequest, AclIndex, address_forms
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
+from tierd.broker.security.authorizer import AccessRequest, AclIndex, address_forms
+from tierd.protocol.codes import Operation, PatternType, PermissionType, ResourceType
 
 
 @pytest.mark.parametrize(

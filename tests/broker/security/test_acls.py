@@ -9,14 +9,11 @@ import pytest
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from tierd.base.session import Principal
-from tierd.broker.common.acl_operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS
-from tierd.broker.security.acl_binding import AclBinding
+from tierd.broker.security.acl_binding import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, AclBinding
 from tierd.broker.security.authorizer import Authorizer
-from tierd.config.authorization import AccessSettings
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation, PatternType, PermissionType, ResourceType
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 ANYBODY, HOST = "User:ANONYMOUS", "127.0.0.1"
 ADMIN_HOST = "127.0.0.2"

@@ -9,10 +9,9 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.checkers import acl_responses
-from tierd.broker.handler_table import build_authorization_checks
-from tierd.config.authorization import AccessSettings
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.broker import build_authorization_checks
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import API, ApiKey, ErrorCode
 
 CHECKED_IN_HANDLER = {ApiKey.PRODUCE, ApiKey.FETCH}
 """These APIs are authorized inside their handlers."""

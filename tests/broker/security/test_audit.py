@@ -20,11 +20,9 @@ from tierd.base.session import Session
 from tierd.broker.common.audit_log import AuditFileSink, Auditor, Denial
 from tierd.broker.components import BrokerComponents
 from tierd.broker.security.admin_audit import with_auditing
-from tierd.config.authorization import AccessSettings
-from tierd.wire.acl_codes import Operation, ResourceType
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation, ResourceType
+from tierd.protocol.primitives import RequestHeader
 
 
 def lines(path: Path) -> list[dict[str, Any]]:

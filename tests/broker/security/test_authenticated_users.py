@@ -6,9 +6,8 @@ from pathlib import Path
 from broker.client import Client, batch
 from broker.network.sasl.harness import PASSWORD, authenticate, handshake, log_in, sasl_broker
 from tierd.base.session import Principal
-from tierd.config.authorization import AccessSettings
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 SUPER_USER = "bob,="
 RULE = {

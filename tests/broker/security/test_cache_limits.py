@@ -10,12 +10,11 @@ from kit.fakes.clock import FakeClock
 from tierd.base.session import Principal, Session
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas import manager
-from tierd.broker.quotas.entities import QuotaType
-from tierd.broker.quotas.manager import ClientQuotaManager, TooManyQuotas
-from tierd.broker.security import authorizer, permissions
+from tierd.broker.quotas.manager import ClientQuotaManager, QuotaType, TooManyQuotas
+from tierd.broker.security import authorizer
 from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
+from tierd.protocol.codes import Operation, PatternType, PermissionType, ResourceType
 
 
 @pytest.fixture
@@ -47,7 +46,7 @@ def test_quota_usage_tracking_is_bounded(registry: Registry, monkeypatch: pytest
 def test_permission_caches_are_bounded(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "_MAX_CLIENTS", 10)
-        monkeypatch.setattr(permissions, "_MAX_DECISIONS", 10)
+        monkeypatch.setattr(authorizer, "_MAX_DECISIONS", 10)
         subject = Authorizer(registry, super_users=(), allow_without_acl=True)
         for number in range(100):
             rights = subject.permissions(session(number))

@@ -8,10 +8,9 @@ from broker.running import RunningBroker, running
 from tierd.base.ids import Uuid
 from tierd.base.session import Principal, Session
 from tierd.broker.security.acl_binding import CLUSTER_NAME, AclBinding, AclFilter
-from tierd.config.authorization import AccessSettings
-from tierd.remote.metadata.displaced_topics import displaced_name
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
-from tierd.wire.errors import ErrorCode
+from tierd.config.listeners import AccessSettings
+from tierd.protocol.codes import ErrorCode, Operation, PatternType, PermissionType, ResourceType
+from tierd.remote.format.topic_files import displaced_name
 
 DENIED = AclBinding(
     ResourceType.TOPIC, PatternType.LITERAL, "t", "User:ANONYMOUS", "*", Operation.READ, PermissionType.DENY

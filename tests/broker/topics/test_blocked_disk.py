@@ -15,9 +15,8 @@ from kit.fakes.blocking_disk import BlockingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
 from tierd.broker.maintenance.housekeeping import Housekeeping
-from tierd.config.setting_revisions import RevisedConfig
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.config.topic_changes import RevisedConfig
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 
 @pytest.fixture(autouse=True)

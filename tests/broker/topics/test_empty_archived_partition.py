@@ -7,7 +7,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import until
 from kit.servers.archive_daemon import serving
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.topic_files import TopicFile, put_topic
 
 pytestmark = pytest.mark.e2e
 

@@ -8,14 +8,14 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from tierd.broker.monitoring.problems import list_problems
-from tierd.broker.transactions.record_codec import encode_key
-from tierd.config.coordinators import TransactionSettings
+from tierd.broker.transactions.state_store import encode_key
+from tierd.config.model import TransactionSettings
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
+from tierd.protocol.codes import ApiKey
+from tierd.protocol.offset_records import CommitKey, encode_commit_key
 from tierd.status.problems import ProblemKind
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.offset_records import CommitKey, encode_commit_key
 
 COORDINATOR_NOT_AVAILABLE = 15
 ONE_PARTITION: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}

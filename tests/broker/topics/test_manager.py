@@ -13,7 +13,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_names import find_name_error
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 CREATE, DELETE, METADATA = 19, 20, 3
 

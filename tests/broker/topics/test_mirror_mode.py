@@ -11,16 +11,16 @@ from broker.running import running
 from kit.fakes.compacting_source import data
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.broker.partitions.create_delete import LogCreation
 from tierd.broker.partitions.registry import Registry
+from tierd.broker.partitions.topic_changes import LogCreation
 from tierd.broker.topics import mirror_mode
 from tierd.broker.topics.manager import TopicError
-from tierd.remote.status.views import ClaimState
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.views import ClaimState
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE, is_mirrored
 from tierd.storage.view import AbortedTxn
-from tierd.wire.errors import ErrorCode
 
 OLD, NEW = Uuid(b"o" * 16), Uuid(b"n" * 16)
 

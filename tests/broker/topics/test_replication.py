@@ -8,8 +8,7 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from broker.running import running
 from kit.clients import traffic
-from tierd.broker.topics.manager import TopicError
-from tierd.broker.topics.replication import ReplicaPolicy
+from tierd.broker.topics.manager import ReplicaPolicy, TopicError
 
 
 @pytest.mark.parametrize("accepts", [False, True])

@@ -12,10 +12,9 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
-from tierd.broker.topics.watch_mode import WatchedTopics
+from tierd.broker.topics.read_only_modes import WatchedTopics
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.status.gap_holders import GapHolder, HoldState
-from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
+from tierd.remote.format.views import ArchivedPartition, ArchivedTopic, GapHolder, HoldState, RemotePartition
 from tierd.storage.view import FollowedPartition
 
 OTHER = Uuid(bytes(range(1, 17)))

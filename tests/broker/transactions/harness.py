@@ -12,13 +12,12 @@ from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
-from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import Marker
-from tierd.broker.transactions.record_codec import decode_key, decode_transaction
-from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
+from tierd.broker.transactions.state_machine import TV2, Producer, State, TransactionError, TransactionMetadata
+from tierd.broker.transactions.state_store import decode_key, decode_transaction
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch import assign_offset_and_epoch, iter_batches
 from tierd.storage.format.records import iter_records
-from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 2
 A, B = TopicPartition("t", 0), TopicPartition("t", 1)

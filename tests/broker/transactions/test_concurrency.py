@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from tierd.base.backoff import Backoff
+from tierd.base.retry import Backoff
 from tierd.broker.transactions import coordinator
 from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 from .harness import TIMEOUT_MS, A, B, CoordinatorHarness, S, run
 

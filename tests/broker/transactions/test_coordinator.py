@@ -6,10 +6,9 @@ import itertools
 import pytest
 
 from tierd.base.errors import DiskFull
-from tierd.broker.transactions.metadata import State
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.broker.transactions.state_machine import TV2, Producer
-from tierd.wire.errors import ErrorCode
+from tierd.broker.transactions.state_machine import TV2, Producer, State
+from tierd.protocol.codes import ErrorCode
 
 from .harness import PARTITIONS, TIMEOUT_MS, A, B, CoordinatorHarness, Crash, S, Steps, begin, error_code_of, run
 

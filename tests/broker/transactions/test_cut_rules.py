@@ -7,16 +7,15 @@ import pytest
 from broker.client import batch
 from broker.manual_cuts import BUCKET, wal_broker
 from kit.harnesses.daemon_ops import until
-from tierd.broker.transactions import coordinator, cut_rules, marker_writer
-from tierd.remote.status.views import ClaimState, WaitReason
-from tierd.tiering.core.upload_policy import UploadInputs, plan_uploads
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.transactions import coordinator, markers
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.views import ClaimState, WaitReason
+from tierd.tiering.upload.policy import UploadInputs, plan_uploads
 
 
 @pytest.fixture
 def wal(tmp_path, monkeypatch):
-    for module in (coordinator, cut_rules):
+    for module in (coordinator, markers):
         monkeypatch.setattr(module, "BUCKET_WAIT_S", 0.05)
     with wal_broker(tmp_path) as started:
         yield started
@@ -47,7 +46,7 @@ def is_held(broker, topic):
 
 
 def test_no_loop_turn_falls_between_commit_markers(wal, monkeypatch):
-    monkeypatch.setattr(marker_writer, "_MARKERS_PER_YIELD", 1)
+    monkeypatch.setattr(markers, "_MARKERS_PER_YIELD", 1)
     broker, client = wal
     transaction = begin(client, a={}, b={})
     ends = []

@@ -16,15 +16,14 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from kit.golden import golden
-from tierd.broker.transactions.metadata import State, TransactionMetadata
-from tierd.broker.transactions.record_codec import decode_key, decode_transaction
-from tierd.config.coordinators import TransactionSettings
+from tierd.broker.transactions.state_machine import State, TransactionMetadata
+from tierd.broker.transactions.state_store import decode_key, decode_transaction
+from tierd.config.model import TransactionSettings
 from tierd.config.topic_names import TRANSACTIONS_TOPIC
+from tierd.protocol.codes import API, ApiKey, ErrorCode
+from tierd.protocol.generic_codec import DecodeCursor, get_reader
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import iter_records
-from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.schema_decoder import DecodeCursor, get_reader
 
 INIT, ADD, OFFSETS, END, DESCRIBE, LIST = 22, 24, 25, 26, 65, 66
 NONE = ErrorCode.NONE

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tierd.broker.transactions.intact_commits import is_intact
-from tierd.broker.transactions.metadata import State, TransactionMetadata
+from tierd.broker.transactions.recovery import is_intact
+from tierd.broker.transactions.state_machine import State, TransactionMetadata
 
 
 def commit(time_ms, partitions):

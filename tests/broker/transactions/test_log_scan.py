@@ -4,7 +4,7 @@ import asyncio
 
 from kit.builders.logs import T0, TP, DataDirectory
 from kit.builders.plugin_bucket import FENCE_LIKE_COMMIT, PartitionBuilder
-from tierd.broker.transactions.log_scan import list_committers
+from tierd.broker.transactions.recovery import list_committers
 from tierd.storage.format.file_names import log_file
 
 

@@ -11,13 +11,12 @@ from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, running
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions.marker_writer import MarkerWriter
-from tierd.broker.transactions.metadata import State
+from tierd.broker.transactions.markers import MarkerWriter
 from tierd.broker.transactions.ports import Marker
-from tierd.remote.status.views import Claim, ClaimState
+from tierd.broker.transactions.state_machine import State
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.remote.format.views import Claim, ClaimState
 from tierd.storage.log.log import Log
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 T = TopicPartition("t", 0)
 OFFSETS = TopicPartition("__consumer_offsets", 0)

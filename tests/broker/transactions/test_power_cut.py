@@ -17,12 +17,11 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.power_cut_machine import hang_up
 from kit.seeds import seeds
 from tierd.base.clock import SystemClock
-from tierd.config.coordinators import TransactionSettings
+from tierd.config.model import TransactionSettings
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.storage.format.batch import ControlType, parse_control
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import iter_records
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions.metadata import State, TransactionMetadata
-from tierd.broker.transactions.record_codec import decode_key, decode_transaction, encode_key, encode_transaction
+from tierd.broker.transactions.state_machine import State, TransactionMetadata
+from tierd.broker.transactions.state_store import decode_key, decode_transaction, encode_key, encode_transaction
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
 

@@ -10,10 +10,18 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions import state_machine
-from tierd.broker.transactions.metadata import State, TransactionMetadata, is_valid_transition
-from tierd.broker.transactions.record_codec import decode_transaction, encode_transaction
-from tierd.broker.transactions.state_machine import LAST_EPOCH, MAX_EPOCH, TV2, Producer, TransactionError
-from tierd.wire.errors import ErrorCode
+from tierd.broker.transactions.state_machine import (
+    LAST_EPOCH,
+    MAX_EPOCH,
+    TV2,
+    Producer,
+    State,
+    TransactionError,
+    TransactionMetadata,
+    is_valid_transition,
+)
+from tierd.broker.transactions.state_store import decode_transaction, encode_transaction
+from tierd.protocol.codes import ErrorCode
 
 T, TV1 = 1000, 0
 A, B = TopicPartition("t", 0), TopicPartition("t", 1)

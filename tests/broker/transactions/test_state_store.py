@@ -9,8 +9,8 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.coordinator import EXPIRY_MS
 from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import LAST_EPOCH, TV2, Producer
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.errors import StorageFailed
-from tierd.wire.errors import ErrorCode
 
 from .harness import TIMEOUT_MS, A, B, CoordinatorHarness, S, begin, error_code_of, run
 

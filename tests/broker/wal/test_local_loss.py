@@ -9,8 +9,8 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
 from tierd.broker.monitoring.problems import collect_stored_offsets
-from tierd.broker.partitions.gap_resolver import list_logged_gaps
-from tierd.daemon.commands.table import create_handlers
+from tierd.broker.partitions.log_startup import list_logged_gaps
+from tierd.daemon.control.table import create_handlers
 from tierd.status.stored_problems import find_stored_problems
 
 pytestmark = pytest.mark.e2e

@@ -14,19 +14,18 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.power_cut_machine import Machine, MachineRun
-from tierd.archive.wal.tail import read_wal_tail
-from tierd.broker.common.cut_listener import CutDemands, CutListener
-from tierd.broker.wal import backlog, cursor_table
+from tierd.broker.common.ports import CutDemands, CutListener
+from tierd.broker.wal import cursor, cutter
 from tierd.broker.wal.cursor import Cursor
 from tierd.broker.wal.cutter import WalPaused
-from tierd.remote.status.failures import Operation
-from tierd.remote.wal.chunks import CHUNK_HEADER_BYTES
-from tierd.remote.wal.cut import CutResult, LoggedEnd, WalSection
-from tierd.remote.wal.preamble import parse_preamble
+from tierd.daemon.tierer import messages as m
+from tierd.reader.wal.tail import read_wal_tail
+from tierd.remote.format.failures import Operation
+from tierd.remote.format.wal.objects import CHUNK_HEADER_BYTES, parse_preamble
+from tierd.remote.format.wal.tables import CutResult, LoggedEnd, WalSection
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
-from tierd.tierer import messages as m
 
 pytestmark = pytest.mark.e2e
 
@@ -143,8 +142,8 @@ def listener(host):
 
 @pytest.fixture(autouse=True)
 def _small_backlog(monkeypatch):
-    monkeypatch.setattr(backlog, "OVERDUE_BYTES", 2_000)
-    monkeypatch.setattr(backlog, "MIN_SEGMENT_BYTES", 1_000)
+    monkeypatch.setattr(cursor, "OVERDUE_BYTES", 2_000)
+    monkeypatch.setattr(cursor, "MIN_SEGMENT_BYTES", 1_000)
     monkeypatch.setattr("tierd.broker.wal.cutter._BACKLOG_POLL_S", 0.02)
 
 
@@ -328,7 +327,7 @@ def test_only_a_changed_section_needs_an_object(host, listener):
 @pytest.fixture
 def during_plan(host, listener, monkeypatch):
     """Return a function that takes a cut, and calls its argument on the event loop before the first step is planned."""
-    monkeypatch.setattr(cursor_table, "_CURSORS_PER_SLICE", 1)
+    monkeypatch.setattr(cutter, "_CURSORS_PER_SLICE", 1)
 
     def take_cut(change):
         def on_cut(*, is_full):

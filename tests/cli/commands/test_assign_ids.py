@@ -16,10 +16,10 @@ from kit.servers import daemon
 from kit.servers.archive_daemon import tree
 from tierd.config.model import RemoteSettings
 from tierd.daemon.offline import assign_ids
-from tierd.daemon.startup.topic_id_lookup import bucket_source, catalog_source
+from tierd.daemon.startup.data_directories import bucket_source, catalog_source
+from tierd.protocol.codes import ApiKey
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.wire.api_versions import ApiKey
 
 
 @pytest.fixture

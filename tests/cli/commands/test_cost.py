@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import fake_daemon, tierd
-from tierd.config.prices import Prices
+from tierd.config.bucket import Prices
 from tierd.remote.wrappers.metering import RequestUsage
-from tierd.tiering.admin.cost_report import cost_document
-from tierd.tiering.core.bucket_usage import StoredRow, UsageDatabase, UsageRow
+from tierd.tiering.context.bucket_usage import StoredRow, UsageDatabase, UsageRow
+from tierd.tiering.costs.report import cost_document
 
 ROWS = [UsageRow("2026-12", "t", "PutObject", 1234, 1536, 0), UsageRow("2026-12", "", "ListObjectsV2", 1, 0, 0)]
 

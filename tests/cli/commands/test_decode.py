@@ -10,12 +10,12 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from kit.builders.schema_records import Registry, frame, record, upload_topic
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import upload
+from tierd.query.export.file_encoders import FileContents
+from tierd.query.export.parquet import create_schema
+from tierd.query.schemas import schema_files
+from tierd.query.schemas.protobuf_compiler import compile_files
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.export.file_contents import FileContents
-from tierd.tools.export.parquet_columns import create_schema
-from tierd.tools.schemas import schema_files
-from tierd.tools.schemas.protobuf_compiler import compile_files
 
 SCHEMA_FIELDS = ["key_schema_id", "key_type", "key_branches", "value_schema_id", "value_type", "value_branches"]
 ROW = record("db.Row", day={"type": "int", "connect.name": "io.debezium.time.Date"})

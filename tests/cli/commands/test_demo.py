@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.cli.commands.demo.traffic import RECORD_BYTES, ReadCounts, TrafficFailed, check_record, value_of
+from tierd.cli.commands.demo_traffic import RECORD_BYTES, ReadCounts, TrafficFailed, check_record, value_of
 
 
 @dataclass

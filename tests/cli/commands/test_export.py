@@ -19,12 +19,11 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import JSON_KEYS, read_export, upload, with_position
 from kit.harnesses.records import T0_MS, fill_randomly
 from kit.servers.archive_daemon import tree
-from tierd.archive.records import segment_reader
 from tierd.base.clock import SystemClock
-from tierd.cli.commands.export import command as export_command
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, put_claim
-from tierd.tools.export.file_names import PROGRESS
-from tierd.tools.export.progress import ExportJob
+from tierd.cli.commands import export as export_command
+from tierd.query.export.target import PROGRESS, ExportJob
+from tierd.query.records import segment_reader
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim, put_claim
 
 
 @dataclass
@@ -394,7 +393,7 @@ def test_usage_errors_do_not_create_the_directory(setup, monkeypatch):
     setup.upload((0, 10))
     setup.assert_fails(2, "no partition 3", "--partition=3")
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    monkeypatch.delitem(sys.modules, "tierd.tools.export.parquet_encoder", raising=False)
+    monkeypatch.delitem(sys.modules, "tierd.query.export.parquet", raising=False)
     setup.assert_fails(2, "pip install pyarrow", file_format="parquet")
     assert not setup.out.exists()
     assert setup.run().code == 0

@@ -13,11 +13,11 @@ from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.builders.schema_records import Registry, frame, upload_topic
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import JSON_KEYS, read_export, upload, with_position
-from tierd.archive.records import segment_reader
+from tierd.query.export import exporter
+from tierd.query.export.target import PROGRESS
+from tierd.query.records import segment_reader
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.export import dated_files
-from tierd.tools.export.file_names import PROGRESS
 
 DAY_MS = 86_400_000
 MIDNIGHT_MS = 1_735_689_600_000
@@ -100,15 +100,15 @@ def test_duckdb_prunes_the_date_folders(topic, file_format):
     ids=["midnight", "alternating", "ordered", "random"],
 )
 def test_interleaved_dates_give_few_files_in_bounded_memory(topic, monkeypatch, times_ms, max_files):
-    held_bytes, add = [], dated_files.DatedFiles.add
+    held_bytes, add = [], exporter.DatedFiles.add
 
     def add_and_measure(self, records):
         add(self, records)
         held_bytes.append(sum(held.size_bytes for held in self._held.values()))
 
-    monkeypatch.setattr(dated_files.DatedFiles, "add", add_and_measure)
-    monkeypatch.setattr(dated_files, "_MAX_HELD_BYTES", 250_000)
-    monkeypatch.setattr(dated_files, "_BLOCK_RECORDS", 30)
+    monkeypatch.setattr(exporter.DatedFiles, "add", add_and_measure)
+    monkeypatch.setattr(exporter, "_MAX_HELD_BYTES", 250_000)
+    monkeypatch.setattr(exporter, "_BLOCK_RECORDS", 30)
     monkeypatch.setattr(segment_reader, "_BLOCK_BYTES", 10_000)
     topic.add(times_ms, batch_records=50)
     topic.export("--by-date", file_format="jsonl")

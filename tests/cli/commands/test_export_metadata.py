@@ -13,8 +13,8 @@ from kit.harnesses.cli import CliResult, tierd
 from kit.servers.archive_daemon import aiven_bucket, tree
 from kit.servers.kafka import java
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.heads import HEAD, Head
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.heads import HEAD, Head
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.storage.format.metadata_files import parse_partition_metadata
 
 TOPIC = "__remote_log_metadata"

@@ -10,7 +10,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import read_export
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.tools.export.exporter import Exporter
+from tierd.query.export.exporter import Exporter
 
 COUNTS = {"_schemas": 1, "Audit": 2, "orders": 3, "orders-eu": 4}
 

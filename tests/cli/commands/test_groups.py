@@ -10,9 +10,15 @@ from kit.golden import golden
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.group_offsets import (
+    GroupFile,
+    GroupOffset,
+    GroupOffsets,
+    KafkaGroupFile,
+    encode_groups,
+    encode_kafka_groups,
+)
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import KafkaSeries, Series
 
 ORDERS, OLD_ORDERS = Uuid(bytes(15) + b"7"), Uuid(bytes(15) + b"8")

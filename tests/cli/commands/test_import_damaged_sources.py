@@ -19,13 +19,13 @@ from kit.builders.kafka_log_dirs import (
 )
 from kit.harnesses.daemon_ops import bases, head
 from kit.servers.archive_daemon import tree
-from tierd.archive.catalog.catalog import Catalog
+from tierd.reader.catalog.catalog import Catalog
 from tierd.remote.errors import AccessRefused
-from tierd.remote.file.store import FileStore
 from tierd.remote.store import DeleteOutcome
+from tierd.remote.stores.file.store import FileStore
 from tierd.storage.format.batch import ControlType, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.format.indexes import parse_txn_index
 
 ALL = {"t-0": expected(range(30))}
 BOUNDS = [0, 10, 20, 30]

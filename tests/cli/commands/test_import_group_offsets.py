@@ -15,14 +15,13 @@ from kit.harnesses.daemon_ops import alter, copy
 from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers.daemon import running
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.kafka_snapshots import put_snapshot
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.protocol.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics, put_snapshot
+from tierd.remote.format.topic_files import read_topic
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
-from tierd.wire.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from kit.harnesses.daemon_ops import bases, head, until
 from kit.servers.archive_daemon import serving, tree
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import encode_batch
-from tierd.storage.format.checkpoint_files import encode_checkpoint, read_checkpoint
+from tierd.storage.format.metadata_files import encode_checkpoint, read_checkpoint
 from tierd.storage.format.records import Record
 
 TOPICS = ("codec-none-0", "delrec-0", "txn-0")

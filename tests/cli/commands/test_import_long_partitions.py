@@ -6,7 +6,7 @@ import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.harnesses.cli import tierd
-from tierd.remote.transfer.memory import MemoryBudget
+from tierd.remote.transfer.scheduler import MemoryBudget
 
 ROW_BYTES = 1_000_003
 
@@ -22,7 +22,7 @@ def test_check_and_plan_reserve_memory_for_the_archived_segments(capsys, tmp_pat
         return reserve(budget, size_bytes, *arguments, **options)
 
     monkeypatch.setattr(MemoryBudget, "reserve", record)
-    monkeypatch.setattr("tierd.archive.catalog.segment_memory._SEGMENT_BYTES", ROW_BYTES)
+    monkeypatch.setattr("tierd.reader.catalog.segment_scans._SEGMENT_BYTES", ROW_BYTES)
     assert tierd(capsys, *command).code == 0
     assert sizes.count(3 * ROW_BYTES) == 2
 
@@ -30,9 +30,8 @@ def test_check_and_plan_reserve_memory_for_the_archived_segments(capsys, tmp_pat
 @pytest.mark.slow
 def test_partitions_that_wait_for_memory_do_not_block_the_one_that_has_it(capsys, tmp_path, monkeypatch):
     command = "import", "--from", tmp_path / "kafka", "--state", tmp_path / "s", f"--remote=file:{tmp_path / 'bucket'}"
-    monkeypatch.setattr("tierd.archive.catalog.segment_memory._SEGMENT_BYTES", 1 << 30)
-    for module in ("known_segments", "request_plan"):
-        monkeypatch.setattr(f"tierd.archive.listing.{module}.PAGE_SEGMENTS", 1)
+    monkeypatch.setattr("tierd.reader.catalog.segment_scans._SEGMENT_BYTES", 1 << 30)
+    monkeypatch.setattr("tierd.reader.listing.folders.PAGE_SEGMENTS", 1)
     for bases in ((0, 2, 4, 4), (0, 2, 4, 6, 6)):
         shutil.rmtree(tmp_path / "kafka", ignore_errors=True)
         for number in range(70):

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from kit.builders.kafka_log_dirs import ImportHarness, expected, write_partition
-from tierd.archive.listing import known_segments, request_plan
+from tierd.reader.listing import folders
 from tierd.remote.errors import RequestRefused
-from tierd.remote.file.store import FileStore
-from tierd.tiering.upload import producer_snapshots
+from tierd.remote.stores.file.store import FileStore
+from tierd.tiering.upload import index_files
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_partitions_are_uploaded_together_and_share_a_listing(
 def test_shared_listings_find_the_missing_object_of_every_partition(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_plan, "PAGE_SEGMENTS", 5)
+    monkeypatch.setattr(folders, "PAGE_SEGMENTS", 5)
     write_partitions(importer, 12)
 
     def lose_indexes(key: str) -> None:
@@ -69,7 +69,7 @@ def test_only_the_listing_of_its_own_folder_proves_that_an_object_is_missing(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the import would replace intact segments, possibly with compacted ones."""
-    monkeypatch.setattr(request_plan, "PAGE_SEGMENTS", 5)
+    monkeypatch.setattr(folders, "PAGE_SEGMENTS", 5)
     write_partitions(importer, 12)
     assert importer.run()[0] == 0
     real = FileStore.list
@@ -85,7 +85,7 @@ def test_only_the_listing_of_its_own_folder_proves_that_an_object_is_missing(
 def test_partitions_that_a_truncated_shared_listing_lacks_are_listed_alone(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(known_segments, "_MAX_SHARED_KEYS", 3)
+    monkeypatch.setattr(folders, "_MAX_SHARED_KEYS", 3)
     write_partitions(importer, 3)
     listed: list[str] = []
     before(monkeypatch, FileStore, "list", listed.append)
@@ -138,6 +138,6 @@ def test_segments_are_sent_ahead_and_committed_in_order_up_to_a_failure(
 def test_missing_snapshots_are_rebuilt_in_one_pass(importer: ImportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     write_partition(importer.source, "orders-0", range(5))
     replayed: list[int] = []
-    before(monkeypatch, producer_snapshots, "_replay", lambda segment: replayed.append(segment.base))
+    before(monkeypatch, index_files, "_replay", lambda segment: replayed.append(segment.base))
     assert importer.run()[0] == 0
     assert replayed == [0, 1, 2, 3]

@@ -15,12 +15,12 @@ from kit.harnesses.cli import tierd
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, put_claim
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
-from tierd.remote.metadata.node_reports import ArchivedEnds, put_node, read_node
+from tierd.recovery.restore.restorer import Restorer
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim, put_claim
+from tierd.remote.format.heads import ALL_OFFSETS, Gap
+from tierd.remote.format.node_reports import ArchivedEnds, put_node, read_node
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.restore.restorer import Restorer
 
 END_MS = START_MS + 10 * DAY_MS
 AN_ID = Uuid(b"\2" * 16)

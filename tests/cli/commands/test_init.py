@@ -14,12 +14,12 @@ import pytest
 from kit.harnesses.cli import tierd
 from kit.marks import needs_root
 from kit.paths import REPOSITORY
-from tierd.cli.commands.init import command, plan, steps
-from tierd.cli.commands.init.program import find_program
+from tierd.checks.doctor.service import find_unit
+from tierd.cli.commands.init import command, plan
+from tierd.cli.commands.init.plan import find_program
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.serving import load_for_serving
-from tierd.doctor.systemd_unit import find_unit
 
 
 @pytest.fixture
@@ -232,7 +232,7 @@ def packaged_init(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(plan, "DEFAULT_CONFIG", tmp_path / "etc" / "tierd.toml")
     monkeypatch.setattr(plan, "STATE_ROOT", tmp_path / "lib")
-    for module in (plan, steps):
+    for module in (plan, command):
         monkeypatch.setattr(module, "UNIT_DIRECTORY", tmp_path / "units")
     monkeypatch.setattr(command, "find_program", lambda: plan.Program(command=("/usr/bin/tierd",), is_packaged=True))
     return lambda *words: tierd(capsys, "init", *words)

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import fake_daemon, tierd
-from tierd.config.encryption import Encryption
-from tierd.remote.segment import oaep
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.segment.manifest import ManifestEncryption as Named
+from tierd.config.bucket import Encryption
+from tierd.remote.format.segment import keyring
+from tierd.remote.format.segment.keyring import load_key_ring
+from tierd.remote.format.segment.manifest import ManifestEncryption as Named
 
 ROWS = [
     {"id": "a", "active": True, "file": "/k/a.pem", "segments": 3, "bytes": 5 << 20},
@@ -81,7 +81,7 @@ def test_add_creates_a_private_key_and_never_overwrites_it(capsys: pytest.Captur
     secret, named = generated
     assert ring.open(named, "m") == secret
     assert isinstance(named, Named)
-    assert len(named.data_key) > oaep.HASH_BYTES
+    assert len(named.data_key) > keyring.HASH_BYTES
 
     again = tierd(capsys, "keys", "add", file)
     assert again.code == 2

@@ -13,13 +13,14 @@ from kit.builders.schema_records import Registry, frame, upload_topic
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import parse_json_lines, read_export, upload, with_position
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
-from tierd.archive.records import hash_files, key_table, offset_file, segment_reader, shared_keys
-from tierd.archive.records.latest_reader import LatestReader
-from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
+from tierd.query.export import exporter
+from tierd.query.latest import hash_files, key_scan, shared_keys
+from tierd.query.latest.reader import LatestReader
+from tierd.query.records import offset_file, segment_reader
+from tierd.query.records.selection import Selection
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.export import exporter
 
 
 class Topic:
@@ -81,10 +82,10 @@ def topic(capsys, tmp_path):
 
 @pytest.fixture
 def small_memory(monkeypatch):
-    monkeypatch.setattr(key_table, "_MEMORY_BYTES", 400)
+    monkeypatch.setattr(key_scan, "_MEMORY_BYTES", 400)
     monkeypatch.setattr(hash_files, "_FILE_BITS", 2)
     monkeypatch.setattr(shared_keys, "_MAX_HASHES", 20)
-    monkeypatch.setattr(key_table, "_CHUNK_OFFSETS", 3)
+    monkeypatch.setattr(key_scan, "_CHUNK_OFFSETS", 3)
     monkeypatch.setattr(offset_file, "_MEMORY_BYTES", 16)
 
 
@@ -116,9 +117,9 @@ def test_state_is_the_table_of_the_committed_records(topic, monkeypatch, seed):
 @pytest.mark.usefixtures("small_memory")
 def test_table_that_spills_over_several_levels_keeps_the_last_offset_of_each_key():
     random = Random(1)
-    entries = [(b"%d" % random.randrange(300), random.choice([n, n, key_table.TOMBSTONE])) for n in range(2000)]
+    entries = [(b"%d" % random.randrange(300), random.choice([n, n, key_scan.TOMBSTONE])) for n in range(2000)]
     entries += [(bytes(1000), 2000), (bytes(1001), 2001)]  # each is larger than the memory
-    table = key_table.KeyTable()
+    table = key_scan.KeyTable()
     for at in range(0, len(entries), 7):
         table.add(*zip(*entries[at : at + 7], strict=True))
         assert len(table._offsets) < 10

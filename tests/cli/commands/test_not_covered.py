@@ -10,13 +10,13 @@ import tierd as package
 from kit.builders.plugin_bucket import EPOCH
 from kit.builders.watch_archive import MINUTE_MS, START_MS, WatchArchive
 from kit.harnesses.cli import tierd
-from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import WATCH
-from tierd.daemon.offline.retention_preview import preview_bucket
-from tierd.remote.metadata.node_reports import StoppedTopic, put_node, read_node
-from tierd.remote.metadata.topic_histories import next_history_id
+from tierd.daemon.offline.retention import preview_bucket
+from tierd.reader.inventory.bucket_inventory import open_inventory
+from tierd.remote.format.node_reports import StoppedTopic, put_node, read_node
+from tierd.remote.format.topic_files import next_history_id
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 

@@ -9,14 +9,14 @@ import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.harnesses.cli import tierd
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import CATALOG, REGISTRY
-from tierd.daemon.offline import retention_preview
-from tierd.remote.file.store import FileStore
-from tierd.remote.metadata.heads import HEAD
+from tierd.daemon.offline import retention
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.partition_scanner import ScanDepth
+from tierd.remote.format.heads import HEAD
 from tierd.remote.object_keys import OFFSET_DIGITS
+from tierd.remote.stores.file.store import FileStore
 
 SEGMENTS = 40
 
@@ -24,8 +24,8 @@ SEGMENTS = 40
 @pytest.fixture
 def location(capsys, tmp_path, monkeypatch):
     """The options of an installation in which only the last segment is local."""
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 10)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 5)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 10)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_HEAD_ENTRIES", 5)
     write_partition(tmp_path / "data", "t-0", (*range(0, 2 * SEGMENTS + 1, 2), 2 * SEGMENTS))
     remote = f"file:{tmp_path / 'bucket'}"
     assert tierd(capsys, "import", "--from", tmp_path / "data", "--state", tmp_path / "i", "--remote", remote).code == 0
@@ -105,6 +105,6 @@ def test_preview_of_a_bucket_lists_only_the_pages_that_expire(capsys, tmp_path, 
             yield info
 
     monkeypatch.setattr(FileStore, "list", record_listed)
-    monkeypatch.setattr(retention_preview, "FOR_SERVING", ScanDepth(partition_entries=5, is_serving=True))
+    monkeypatch.setattr(retention, "FOR_SERVING", ScanDepth(partition_entries=5, is_serving=True))
     assert run() == expected
     assert lost is not None or 0 < len(listed) < SEGMENTS / 2

@@ -18,14 +18,14 @@ from kit.fakes.instrumented_store import instrument_store
 from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.cli import CliResult, tierd
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.broker.partitions.registry import Registry
 from tierd.daemon import registry_state
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.heads import read_head
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.heads import read_head
 from tierd.remote.object_keys import ObjectKind
 
 LOCKED = (

@@ -15,19 +15,18 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
 from kit.servers.archive_daemon import tree
-from tierd.archive.wal.view import builder, log_cache
 from tierd.base.errors import DiskFull
-from tierd.cli.commands.restore import command
-from tierd.remote.as_of.store import AsOfStore
+from tierd.cli.commands import restore as command
+from tierd.reader.wal import view, view_scope
+from tierd.recovery.restore.restorer import Restorer
 from tierd.remote.errors import AccessRefused
-from tierd.remote.metadata import head_pages
-from tierd.remote.metadata.node_reports import NODE, NodeReport
-from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
+from tierd.remote.format import head_pages
+from tierd.remote.format.node_reports import NODE, NodeReport, WalCoverage, WalPoint, group_wal_points
+from tierd.remote.format.segment.keyring import load_key_ring
 from tierd.remote.object_keys import Keys, Series
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.store_factory import Bucket
-from tierd.storage.fs.scratch_directory import open_scratch_directory
-from tierd.tools.restore.restorer import Restorer
+from tierd.remote.stores.as_of.store import AsOfStore
+from tierd.remote.stores.factory import Bucket
+from tierd.storage.fs.temporary_directories import open_scratch_directory
 
 
 @pytest.fixture
@@ -255,7 +254,7 @@ def test_segment_after_the_cut_does_not_split_a_transaction(wal, restore, before
         wal.write_object()
         wal.roll(wal.logs[0])
 
-    before(log_cache, "read_stored_logs", commit_and_upload_half, times=2)
+    before(view_scope, "read_stored_logs", commit_and_upload_half, times=2)
     assert list_ranges(restore()) == [(0, 4)] * 2
 
 
@@ -266,7 +265,7 @@ def test_objects_that_become_segments_are_not_lost(wal, restore, to, before, tmp
         for path in tmp_path.glob("bucket/tierd/wal/*"):
             path.unlink()
 
-    before(builder, "convert_wal", release_objects)
+    before(view, "convert_wal", release_objects)
     restore()
     assert read_logs(to) == [log.read() for log in wal.logs]
 
@@ -363,7 +362,7 @@ def versioned(monkeypatch):
 
     clock = FakeClock()
     bucket = Bucket(VersionedMemoryStore(clock), Keys(""), "s3://versioned/")
-    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    monkeypatch.setattr("tierd.remote.stores.factory.open_store", open_store)
     return bucket, clock
 
 

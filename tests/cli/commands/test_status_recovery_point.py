@@ -9,16 +9,21 @@ import pytest
 
 from kit.builders.watch_archive import MINUTE_MS, WatchArchive
 from kit.harnesses.cli import tierd
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.base.clock import SystemClock, format_utc
 from tierd.base.ids import PartitionId
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.recovery_point import RecoveryReader
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.commit_coverage import CommitCoverage
-from tierd.remote.metadata.commit_files import LOG_START, CommitPoint
-from tierd.remote.metadata.expected_lag import ArchiveIntervals
-from tierd.remote.metadata.node_reports import ArchivedEnds, ReportedWait, StoppedTopic, put_node, read_node
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.commit_history import LOG_START, CommitCoverage, CommitPoint
+from tierd.remote.format.node_reports import (
+    ArchivedEnds,
+    ArchiveIntervals,
+    ReportedWait,
+    StoppedTopic,
+    put_node,
+    read_node,
+)
+from tierd.remote.stores.factory import Bucket
 
 POINT_MS = SystemClock().now_ms() - 10 * MINUTE_MS
 

@@ -11,9 +11,9 @@ from kit.harnesses.cli import tierd
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
 from tierd.cli.commands import status_remote
-from tierd.remote.metadata.archive_id import ARCHIVE, Archive
-from tierd.remote.metadata.node_reports import NODE, NodeReport, RecoveryPoint
-from tierd.tiering.admin.fleet import build_fleet_rows
+from tierd.remote.format.claims import ARCHIVE, Archive
+from tierd.remote.format.node_reports import NODE, NodeReport, RecoveryPoint
+from tierd.tiering.snapshots.fleet import build_fleet_rows
 
 MINUTE_MS, NOW_MS = 60_000, 1_800_000_000_000
 TOPIC_ID = Uuid(bytes(range(16)))

@@ -15,13 +15,13 @@ from kit.harnesses.key_index import keyed_log
 from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, upload_with_tierer
 from kit.harnesses.wal_recovery import WalArchive
-from tierd.archive.records.downloads import ReadAhead
 from tierd.base.ids import Uuid
-from tierd.remote import open_bucket
+from tierd.query.records.downloads import ReadAhead
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
-from tierd.remote.store_factory import Bucket
+from tierd.remote.features.versioning import ColdObject, GlacierState, GlacierStatus
+from tierd.remote.format.topic_files import TopicFile, put_topic
+from tierd.remote.stores import factory
+from tierd.remote.stores.factory import Bucket
 
 REMOTE_OPTION = "--remote=s3://cold/"
 
@@ -100,7 +100,7 @@ class Commands:
 @pytest.fixture
 def commands(capsys, monkeypatch):
     found = Commands(capsys)
-    monkeypatch.setattr(open_bucket, "open_store", lambda url, *_, **__: Bucket(found.store, KEYS, url))
+    monkeypatch.setattr(factory, "open_store", lambda url, *_, **__: Bucket(found.store, KEYS, url))
     return found
 
 

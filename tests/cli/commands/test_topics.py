@@ -9,7 +9,7 @@ import pytest
 from kit.builders.watch_archive import WatchArchive
 from kit.harnesses.cli import fake_daemon, tierd
 from tierd.broker.partitions.registry import Registry
-from tierd.cli.commands.topics.output import format_creation
+from tierd.cli.commands.topics import format_creation
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.registry_state import check_mode, record_url
 

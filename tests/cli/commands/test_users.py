@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import fake_daemon, tierd
-from tierd.broker.network.sasl.credential_store import read_credentials
-from tierd.broker.network.sasl.scram import Mechanism, verify_password
+from tierd.broker.network.sasl.scram import Mechanism, read_credentials, verify_password
 from tierd.broker.partitions.registry import Registry
 
 

@@ -10,11 +10,10 @@ from kit.builders.watch_archive import WatchArchive
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
 from kit.ports import free_ports
-from tierd.archive.verify.last_failure import read_failure
-from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import VERIFY
+from tierd.reader.verify.last_result import read_failure, read_last_success_ms
 
 
 @pytest.fixture

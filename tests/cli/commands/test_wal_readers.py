@@ -17,24 +17,22 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
 from tierd.api import MissingRecordsError, open_archive
-from tierd.archive.wal.view import builder
 from tierd.base.clock import format_timestamp
-from tierd.remote.as_of.store import AsOfStore
+from tierd.reader.wal import view
 from tierd.remote.crc import crc32c
-from tierd.remote.file.store import FileStore
-from tierd.remote.metadata import head_pages
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.remote.metadata.heads import HEAD, with_erased_to
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.kafka_snapshots import put_snapshot
-from tierd.remote.metadata.node_reports import NODE, NodeReport
-from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
+from tierd.remote.format import head_pages
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, KafkaGroupFile, encode_kafka_groups
+from tierd.remote.format.heads import HEAD, with_erased_to
+from tierd.remote.format.kafka_snapshots import put_snapshot
+from tierd.remote.format.node_reports import NODE, NodeReport, WalCoverage, WalPoint, group_wal_points
+from tierd.remote.format.segment.keyring import load_key_ring
+from tierd.remote.format.segment.manifest import EpochStart
+from tierd.remote.format.wal.objects import TIMES, TimeBound, encode_time_bounds
+from tierd.remote.format.wal.sections import MirrorSections, encode_mirror_sections
 from tierd.remote.object_keys import KafkaSeries, Keys
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.segment.manifest import EpochStart
-from tierd.remote.store_factory import Bucket
-from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
-from tierd.remote.wal.time_bounds import TIMES, TimeBound, encode_time_bounds
+from tierd.remote.stores.as_of.store import AsOfStore
+from tierd.remote.stores.factory import Bucket
+from tierd.remote.stores.file.store import FileStore
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 
@@ -307,16 +305,16 @@ def test_export_of_several_topics_downloads_the_wal_once(mixed, wal, run, wal_re
 
 @pytest.mark.parametrize(("words", "step"), [(("cat", "t"), "convert_wal"), (("ls", "t"), "outline_wal")])
 def test_daemon_deletes_objects_during_a_read(mixed, wal, run, monkeypatch, words, step):
-    original = getattr(builder, step)
+    original = getattr(view, step)
 
     def release_first(*arguments, **named):
-        monkeypatch.setattr(builder, step, original)
+        monkeypatch.setattr(view, step, original)
         wal.roll()
         wal.write_record(first=wal.last)
         wal.bucket.store.delete(mixed[:-1])
         return original(*arguments, **named)
 
-    monkeypatch.setattr(builder, step, release_first)
+    monkeypatch.setattr(view, step, release_first)
     done = run(*words)
     assert (done.code, done.out) == (0, run(*words).out)
 
@@ -367,7 +365,7 @@ def versioned(monkeypatch):
         past = AsOfStore(bucket.store, bucket.keys, as_of_ms, url=url, transfers=bucket.transfers)
         return replace(bucket, store=past, as_of_ms=as_of_ms)
 
-    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    monkeypatch.setattr("tierd.remote.stores.factory.open_store", open_store)
     bucket = Bucket(VersionedMemoryStore(clock := FakeClock()), Keys(""), "s3://versioned/")
     return bucket, clock
 

@@ -6,8 +6,7 @@ import click
 import pytest
 
 from tierd.base.errors import WrongStartOptions
-from tierd.cli.common.command_line import build_location_command, parse_running_command
-from tierd.cli.common.serve_command import completing_serve_command
+from tierd.cli.common.command_line import build_location_command, completing_serve_command, parse_running_command
 
 
 @pytest.mark.parametrize(

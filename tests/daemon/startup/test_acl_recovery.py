@@ -10,11 +10,11 @@ import pytest
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.broker.partitions.registry import Registry
-from tierd.broker.security.acl_quota_backup import AccessBackup
-from tierd.config.authorization import AccessSettings
-from tierd.daemon.startup.acl_recovery import mark_pending, refusal_reason, restore_pending
-from tierd.remote.metadata.acl_quota_files import AccessFile, parse_access
-from tierd.remote.status.views import Claim, ClaimState
+from tierd.broker.security.acl_handlers import AccessBackup
+from tierd.config.listeners import AccessSettings
+from tierd.daemon.startup.metadata_recovery import mark_pending, refusal_reason, restore_pending
+from tierd.remote.format.acl_quota_files import AccessFile, parse_access
+from tierd.remote.format.views import Claim, ClaimState
 
 ALLOW = (2, 3, "t", "User:ada", "*", 3, 3)
 QUOTA = ('{"user": "ada"}', "producer_byte_rate", 1000.0)

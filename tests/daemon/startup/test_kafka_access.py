@@ -7,8 +7,8 @@ import pytest
 
 from kit.builders.kafka_access import ACCESS, ACLS, QUOTAS
 from tierd.broker.partitions.registry import Registry
-from tierd.daemon.startup.kafka_access import import_access
-from tierd.tools.restore.access_policy import ArchivedAccess
+from tierd.daemon.startup.kafka_metadata import import_access
+from tierd.tiering.snapshots.restore_policy import ArchivedAccess
 
 OWN = (2, 3, "*", "User:reader", "*", 3, 3)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.daemon.startup.lost_directory_files import LostEnd, encode_rows, parse_rows
+from tierd.daemon.startup.power_failure import LostEnd, encode_rows, parse_rows
 
 
 def test_recorded_bytes() -> None:

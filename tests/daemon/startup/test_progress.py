@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from tierd.daemon.startup import progress
-from tierd.daemon.startup.progress import StartupProgress
-from tierd.web.systemd_notify import SystemdNotifier
+from tierd.daemon.startup.progress import StartupProgress, SystemdNotifier
 
 
 def test_status_is_sent_and_timeout_extended_only_on_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

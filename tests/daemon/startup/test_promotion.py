@@ -17,10 +17,9 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.daemon import registry_state
 from tierd.daemon.startup.promotion import Promotion, warn_of_outdated_topics
 from tierd.mirror.saved_state import SavedState
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.tiering.model.options import Role
+from tierd.remote.format.claims import Archive, OwnerClaim, create_archive
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.tiering.interface.options import Role
 from tierd.tiering.startup.owner_check import bind_source_cluster, check_mode
 
 STATE, ID = Path("/state"), Uuid(b"t" * 16)

@@ -14,20 +14,19 @@ import pytest
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import StartupFailed, run_tierd, running
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, TierdError
-from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.errors import Exit, StartRefused, TierdError, exit_code_for
 from tierd.broker.network.acceptor import PLAIN, Acceptor
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import RemoteSettings
 from tierd.config.state_files import CATALOG, REGISTRY, TIERER_LOCK
 from tierd.daemon.startup.assembly import LocalStorage
+from tierd.daemon.tierer.client import TiererClient
+from tierd.daemon.tierer.process import _take_lock
 from tierd.ipc.rpc import ErrorReply
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tierer.client import TiererClient
-from tierd.tierer.resources import _take_lock
-from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.interface.options import TiererOptions
 
 FOREIGN_ADDRESS = "192.0.2.1"
 """It is only bound, which fails."""

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.daemon.startup.runtime_ends import RuntimeEnds
-from tierd.storage.fs.runtime_directory import register_runtime_file, remove_orphaned_files
+from tierd.daemon.startup.log_bounds import RuntimeEnds
+from tierd.storage.fs.temporary_directories import register_runtime_file, remove_orphaned_files
 
 HOLDER, NEW, TOPIC = Uuid(b"h" * 16), Uuid(b"n" * 16), Uuid(b"t" * 16)
 SEVERAL_PAGES = {PartitionId(TOPIC, number): 2**40 + number for number in range(5_000)}

@@ -8,13 +8,13 @@ import pytest
 from kit.clients.traffic import consume_confluent, digest, produce_confluent, stream
 from kit.fakes.clock import FakeClock
 from kit.servers.daemon import running
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
-from tierd.remote.store_factory import open_store
+from tierd.daemon.startup.data_directories import TopicIdLookup, bucket_source, catalog_source, sibling_source
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.topic_files import TopicFile, put_topic
+from tierd.remote.stores.factory import open_store
 from tierd.storage.fs.node_and_topic_ids import write_topic_id
 from tierd.storage.fs.posix_disk import PosixDisk
 

@@ -11,8 +11,7 @@ from kit.clients import java_consumer, transactions
 from kit.clients.transactions import WAIT_S
 from kit.harnesses import daemon_ops
 from kit.harnesses.kafka_metadata import commit
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 pytestmark = pytest.mark.e2e
 

@@ -21,15 +21,14 @@ from kit.harnesses.recovery_host import (
     send_offset,
     wait_for_markers,
 )
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 pytestmark = pytest.mark.e2e
 
 full = pytest.mark.full
 WITHOUT_MARKERS_IN_B = """
 import runpy
-from tierd.broker.transactions.marker_writer import ErrorCode, MarkerWriter
+from tierd.broker.transactions.markers import ErrorCode, MarkerWriter
 append, failure = MarkerWriter._append, (ErrorCode.KAFKA_STORAGE_ERROR, None)
 MarkerWriter._append = lambda self, name, marker: failure if name.topic == "b" else append(self, name, marker)
 runpy.run_module("tierd", run_name="__main__")

@@ -9,10 +9,10 @@ from kit.builders.remote_log import Rows
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
-from tierd.archive.catalog.segment_loader import list_segments, load_row
+from tierd.reader.catalog.segment_loader import list_segments, load_row
 from tierd.remote import crc
+from tierd.remote.format.segment.keyring import KeyRing, load_key_ring
 from tierd.remote.object_keys import Keys, SegmentName
-from tierd.remote.segment.keyring import KeyRing, load_key_ring
 
 VARIANTS = ("plain", "plain-chunks", "txn", "zstd", "enc", "enc-nocomp", "txn-enc")
 TRANSFORMED = ("zstd", "enc", "enc-nocomp", "txn-enc")

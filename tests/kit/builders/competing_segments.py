@@ -4,19 +4,17 @@ from dataclasses import replace
 from random import Random
 
 from kit.builders.remote_log import indexed
-from tierd.archive.catalog.segment_loader import entry_of_manifest
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.catalog.segment_loader import entry_of_manifest
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
-from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.segment.chunk_index import plain_chunks
+from tierd.remote.format.segment.manifest import Manifest, encode_manifest, from_metadata, join_indexes
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.chunk_index import plain_chunks
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import join_indexes
-from tierd.remote.segment.manifest import Manifest, encode_manifest
-from tierd.remote.segment.user_metadata import from_metadata
 from tierd.storage.format.batch import encode_batch
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot
 

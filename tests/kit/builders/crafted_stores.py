@@ -1,6 +1,6 @@
 """PKCS12 stores and PKCS8 keys with chosen parameters of key derivation. Their ciphertexts are meaningless."""
 
-from tierd.kafka_client.der import split_elements, split_sequence
+from tierd.kafka_client.pem import split_elements, split_sequence
 
 SEQUENCE, OCTETS, EXPLICIT = 0x30, 0x04, 0xA0
 _CONSTRUCTED = 0x20

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS
-from tierd.archive.catalog.segment_loader import list_segments, load_row, to_head_entry
-from tierd.remote.metadata.heads import Head, update_head
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.reader.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.topic_files import TopicFile, put_topic
 
 HOUR_MS = 3_600_000
 TENS = [(0, 10), (10, 20), (20, 30), (30, 40)]

@@ -3,11 +3,15 @@
 from dataclasses import replace
 
 from kit.builders.watch_archive import START_MS, WatchArchive
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access
-from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.remote.format.group_offsets import (
+    GroupFile,
+    GroupInventory,
+    GroupOffset,
+    GroupOffsets,
+    KafkaGroupFile,
+    encode_kafka_groups,
+)
+from tierd.remote.format.kafka_snapshots import AccessTable, KafkaAccessFile, ReadState, encode_kafka_access
 from tierd.remote.object_keys import KafkaSeries
 
 ACLS = (

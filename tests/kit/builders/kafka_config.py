@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from tierd.config.broker_defaults import ServerProperties
 from tierd.config.location_types import HostPort
-from tierd.config.server_properties import ServerProperties
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,10 +8,9 @@ from tierd.base.ids import TopicPartition
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.storage.format.offset_index import encode_entry
+from tierd.storage.format.indexes import encode_entry, encode_txn_index
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot
-from tierd.storage.format.txn_index import encode_txn_index
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.watch.model.replicas import EndOffsets
 

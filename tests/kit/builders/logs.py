@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kit.fakes.clock import FakeClock
 from kit.golden import golden
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.batch import encode_batch, iter_batches
@@ -20,7 +20,7 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
 from tierd.storage.log.time_lookup import Search
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.segment.load_progress import OnProgress, no_progress
+from tierd.storage.segment.index_rebuild import OnProgress, no_progress
 from tierd.storage.view import TimestampOffset
 
 T0 = 1_700_000_000_000

@@ -6,9 +6,9 @@ from kit.builders.competing_segments import CompetingSegments
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
-from tierd.archive.catalog import overlap_resolution
-from tierd.archive.inventory.scan_depth import ScanDepth
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog import overlap_resolution
+from tierd.reader.inventory.partition_scanner import ScanDepth
+from tierd.remote.stores.factory import Bucket
 
 SEGMENTS, WINDOW = 40, 4
 
@@ -16,11 +16,11 @@ SEGMENTS, WINDOW = 40, 4
 def build_long_partition(monkeypatch):
     """Return the builder and the head's entries. Each segment has two offsets."""
     for name, value in {
-        "remote.metadata.head_pages.MAX_PAGE_ENTRIES": 7,
-        "remote.metadata.head_pages.MAX_HEAD_ENTRIES": 2,
-        "archive.inventory.segment_table._BLOCK_ROWS": 3,
-        "archive.listing.partition_windows.WINDOW_SEGMENTS": WINDOW,
-        "archive.verify.packed_segments._PLAIN_SEGMENTS": 0,
+        "remote.format.head_pages.MAX_PAGE_ENTRIES": 7,
+        "remote.format.head_pages.MAX_HEAD_ENTRIES": 2,
+        "reader.inventory.segment_list._BLOCK_ROWS": 3,
+        "reader.listing.partition_windows.WINDOW_SEGMENTS": WINDOW,
+        "reader.verify.partition_check._PLAIN_SEGMENTS": 0,
     }.items():
         monkeypatch.setattr(f"tierd.{name}", value)
     set_long_partition_entries(monkeypatch, 5)
@@ -35,7 +35,7 @@ def build_long_partition(monkeypatch):
 
 def set_long_partition_entries(monkeypatch, entries):
     depth = ScanDepth(partition_entries=entries, reads_all_pages=True)
-    monkeypatch.setattr("tierd.tools.restore.plan.FOR_TABLES", depth)
+    monkeypatch.setattr("tierd.recovery.restore.plan.FOR_TABLES", depth)
 
 
 def record_selections(monkeypatch):

@@ -16,8 +16,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.cli.main import run
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.expiry import EpochSpan, Expiry
-from tierd.remote.metadata.heads import HEAD
+from tierd.remote.format.heads import HEAD, EpochSpan, Expiry
 
 LOGS = [
     ScriptedLog(f"{start} x X+ p / p")

@@ -8,12 +8,12 @@ from kit.builders.remote_log import FAR, content
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
-from tierd.remote.metadata import head_pages
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format import head_pages
+from tierd.remote.format.claims import Archive, create_archive
+from tierd.remote.format.heads import read_head
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import iter_batches
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.fetch.remote_reader import RemoteReader
 
 PAGE_ENTRIES, END_ENTRIES = 10, 4
 HISTORY = {1: 0}

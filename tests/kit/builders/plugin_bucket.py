@@ -10,18 +10,17 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.base.ids import Uuid
 from tierd.remote import crc
+from tierd.remote.format.segment.chunk_index import FixedChunks
+from tierd.remote.format.segment.manifest import IndexFiles, Manifest, encode_manifest, join_indexes
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.chunk_index import FixedChunks
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
-from tierd.remote.segment.manifest import Manifest, encode_manifest
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, parse_header
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.storage.format.indexes import AbortedEntry, encode_txn_index
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 
 EPOCH = 3

@@ -12,23 +12,21 @@ from pathlib import Path
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import NO_LAYOUT, CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import NO_LAYOUT, CatalogSegment, CopyState
 from tierd.remote import crc
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
+from tierd.remote.format.segment.manifest import IndexFiles, join_indexes
+from tierd.remote.format.views import EpochStart
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.indexes import IndexEntry, encode_index, encode_time_entry
 from tierd.storage.format.records import Record, iter_records
-from tierd.storage.format.time_index import encode_time_entry
 from tierd.storage.view import LogSlice
-from tierd.tiering.remote_reads.options import ReaderOptions
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.fetch.extents import ReaderOptions
+from tierd.tiering.fetch.remote_reader import RemoteReader
 
 PART = PartitionId(Uuid(bytes(15) + b"\x01"), 0)
 FAR = 1 << 60

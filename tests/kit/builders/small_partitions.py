@@ -7,12 +7,11 @@ from dataclasses import replace
 from kit.builders.aiven_buckets import KEYS, recorded_bucket
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
-from tierd.archive.catalog.segment_loader import entry_of_manifest
+from tierd.reader.catalog.segment_loader import entry_of_manifest
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.heads import HEAD, Head
+from tierd.remote.format.heads import HEAD, Head
+from tierd.remote.format.segment.manifest import from_metadata, parse_manifest
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.segment.user_metadata import from_metadata
 
 
 def small_partitions(partitions: int, segments: int = 1) -> MemoryStore:

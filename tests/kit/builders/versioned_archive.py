@@ -7,19 +7,16 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, put_claim
-from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport, group_recovery_points
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, list_replaced_pages, update_head
-from tierd.remote.metadata.node_reports import NodeReport, put_node
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.claims import Archive, ClaimHolder, OwnerClaim, create_archive, put_claim
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Head, list_replaced_pages, update_head
+from tierd.remote.format.node_reports import COVERAGE, CoverageReport, NodeReport, group_recovery_points, put_node
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import CommitFileKey, KafkaSeries, Keys, ObjectKind, SegmentName, Series
-from tierd.remote.store_factory import Bucket
-from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obsolete
-from tierd.tiering.sweep.old_versions import iter_old_versions, purge_versions
+from tierd.remote.stores.factory import Bucket
+from tierd.tiering.snapshots.backups import BackupFile, select_obsolete
+from tierd.tiering.sweep.old_versions import iter_old_versions, purge_versions, update_purge_record
 from tierd.tiering.sweep.orphans import AgeGuard, KnownPartition
-from tierd.tiering.sweep.purge_preparation import update_purge_record
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 KEYS = Keys("p/")

@@ -2,21 +2,18 @@
 
 from dataclasses import dataclass, field, replace
 
-from tierd.archive.wal.converted import ConvertedSegment
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.wal.converted import ConvertedSegment
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.archive_id import ARCHIVE, Archive
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
-from tierd.remote.metadata.heads import Head, update_head
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.claims import ARCHIVE, Archive, ClaimHolder, OwnerClaim, TopicStart, put_claim
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.segment.chunk_index import plain_chunks
+from tierd.remote.format.segment.manifest import Manifest, encode_manifest
+from tierd.remote.format.topic_files import TopicFile, put_topic
+from tierd.remote.format.wal.objects import CHUNK_BYTES, WAL_RECORD, ChunkCodec, WalHeader, WalRecord, encode_preamble
+from tierd.remote.format.wal.tables import RANGES, STATE, PartitionState, WalRange, encode_ranges, encode_state
 from tierd.remote.object_keys import WAL_START, SegmentName, WalPosition
-from tierd.remote.segment.chunk_index import plain_chunks
-from tierd.remote.segment.manifest import Manifest, encode_manifest
-from tierd.remote.store_factory import Bucket
-from tierd.remote.wal.chunks import CHUNK_BYTES, ChunkCodec
-from tierd.remote.wal.preamble import WalHeader, encode_preamble
-from tierd.remote.wal.record import WAL_RECORD, WalRecord
-from tierd.remote.wal.tables import RANGES, STATE, PartitionState, WalRange, encode_ranges, encode_state
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record

@@ -7,20 +7,18 @@ from pathlib import Path
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.own_tierer import KEYS
-from tierd.archive.catalog.segment_loader import entry_of_manifest
 from tierd.base.ids import Uuid
+from tierd.reader.catalog.segment_loader import entry_of_manifest
 from tierd.remote import crc
-from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.remote.metadata.heads import HEAD, Head
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
-from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node
-from tierd.remote.metadata.notices import NOTICE, Notice, Unverified
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.claims import Archive, create_archive
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, KafkaGroupFile, encode_kafka_groups
+from tierd.remote.format.heads import HEAD, Head
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.format.node_reports import NodeReport, RecoveryPoint, put_node
+from tierd.remote.format.notices import NOTICE, Notice, Unverified
+from tierd.remote.format.segment.manifest import SegmentExtras, parse_manifest
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import KafkaSeries, NoticeKey, ObjectKind
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.storage.format.batch_header import parse_header
 
 START_MS = 1_700_000_000_000

@@ -4,12 +4,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kit.builders.logs import SMALL, TOPIC_ID, TP, DataDirectory, fill
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.file_names import parse_segment_file
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.watch.log_dirs.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.watch.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, Replica
 from tierd.watch.pins.pin_directory import HardLinkHolder, PinHolder
 from tierd.watch.pins.pin_store import PinStore

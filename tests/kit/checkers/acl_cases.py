@@ -7,9 +7,8 @@ from uuid import UUID
 
 from broker.client import batch
 from tierd.broker.security.acl_binding import CLUSTER_NAME
-from tierd.wire.acl_codes import Operation as Op
-from tierd.wire.acl_codes import PatternType, PermissionType, ResourceType
-from tierd.wire.api_versions import API, ApiKey
+from tierd.protocol.codes import API, ApiKey, PatternType, PermissionType, ResourceType
+from tierd.protocol.codes import Operation as Op
 
 
 @dataclass(frozen=True)

@@ -20,10 +20,9 @@ from kit.harnesses.daemon_ops import until
 from kit.paths import TESTS
 from kit.servers.kafka import Kafka
 from tierd.broker.security.acl_binding import CLUSTER_NAME
-from tierd.wire.acl_codes import Operation as Op
-from tierd.wire.acl_codes import PatternType, PermissionType, ResourceType
-from tierd.wire.api_versions import API, ApiKey, has_flexible_header
-from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
+from tierd.protocol.codes import API, ApiKey, PatternType, PermissionType, ResourceType, has_flexible_header
+from tierd.protocol.codes import Operation as Op
+from tierd.protocol.generic_codec import DecodeCursor, field_specs, get_reader
 
 SUPERUSER, USER = "127.0.0.2", "127.0.0.1"
 ANONYMOUS = "User:ANONYMOUS"

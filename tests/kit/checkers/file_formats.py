@@ -8,21 +8,29 @@ from dataclasses import dataclass
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header
-from tierd.storage.format.checkpoint_files import encode_checkpoint, encode_epochs, parse_checkpoint, parse_epochs
 from tierd.storage.format.compression import Codec, decompress
+from tierd.storage.format.indexes import (
+    encode_index,
+    encode_time_index,
+    encode_txn_index,
+    parse_index,
+    parse_time_index,
+    parse_txn_index,
+)
 from tierd.storage.format.metadata_files import (
+    encode_checkpoint,
     encode_clean_shutdown,
+    encode_epochs,
     encode_meta_properties,
     encode_partition_metadata,
+    parse_checkpoint,
     parse_clean_shutdown,
+    parse_epochs,
     parse_meta_properties,
     parse_partition_metadata,
 )
-from tierd.storage.format.offset_index import encode_index, parse_index
 from tierd.storage.format.records import encode_records, iter_records
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
-from tierd.storage.format.time_index import encode_time_index, parse_time_index
-from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from kit.harnesses import bucket
 from kit.harnesses.bucket import BucketFixture
 from kit.servers.daemon import Daemon
 from kit.workloads.verifiable_clients import Ledger
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 
 QUIET_S = 60.0
 """How long leftovers of an interrupted operation may remain: its retry, plus the wait for delayed requests."""

@@ -18,7 +18,7 @@ from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, by_time, l
 from kit.checkers.log_model import Model, client_batch
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses import compaction
-from tierd.broker.maintenance.untiered_retention import log_start_after_retention
+from tierd.broker.maintenance.space_keeper import log_start_after_retention
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OutOfOrderSequence
 from tierd.storage.format.batch import iter_batches

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from kit.checkers.compressed_objects import expand
 from kit.harnesses.bucket import BucketFixture
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.s3.store import S3Store
 
 MARKER = b"card-4111-1111-1111-1111"
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kit.checkers.aiven_decoder import decode
-from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.format.segment.manifest import parse_manifest
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import CRC_AT, LENGTH_END, MAGIC, BatchHeader, check_crc
 from tierd.storage.format.records import Record

@@ -11,7 +11,7 @@ from typing import Any
 
 from kit.checkers.kafka_responses import Fetched, KafkaConnection
 from tierd.storage.format.batch_header import BatchHeader, parse_header
-from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.format.indexes import parse_txn_index
 
 ALL = 50 * 1024 * 1024
 SPECIAL_TIMES = (-1, -2, -3, -4, -5, 0, 2**62)

@@ -7,8 +7,8 @@ aborted records if two index entries of a producer overlap.
 from pathlib import Path
 
 from tierd.storage.format.batch import ControlType, iter_batches, parse_control
+from tierd.storage.format.indexes import parse_txn_index
 from tierd.storage.format.records import iter_records
-from tierd.storage.format.txn_index import parse_txn_index
 
 
 def read_committed_offsets(folder: Path) -> list[int]:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import confluent_kafka
 
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 SMALL = ("--set", "offsets.topic.num.partitions=3", "--set", "transaction.state.log.num.partitions=3")
 """Settings that make the internal topics quick to create."""

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from broker.client import Client, batch
 from kit.clients.transactions import RETRIABLE_ERRORS
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 TOPIC = "t"
 _TIMEOUT_MS = 10_000

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from tierd.base.disk import fsync_each
+from tierd.base.files import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 

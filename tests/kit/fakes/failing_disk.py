@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
+from tierd.base.files import fsync_each
 from tierd.storage.fs.posix_disk import _FULL, PosixDisk, PosixFile
 
 

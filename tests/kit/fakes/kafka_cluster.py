@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from kit.builders.kafka_log_dirs import CLUSTER_ID
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.remote.metadata.watch_scope import TrimmedTopic
-from tierd.watch.cluster.deletion_evidence import TopicLookup
+from tierd.remote.format.topic_files import TrimmedTopic
+from tierd.watch.cluster.cluster_client import TopicLookup
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.topic_changes import RevisedConfig
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
+from tierd.remote.format.views import Claim, RemotePartition, TopicOrigin
 from tierd.storage.format import file_names
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.view import PartitionView, SegmentView

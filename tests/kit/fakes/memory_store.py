@@ -9,9 +9,16 @@ from functools import partial
 from tierd.base.clock import Clock
 from tierd.remote import crc
 from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, check_read
-from tierd.remote.object_limits import check_object_size
-from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadData, UploadInfo
-from tierd.remote.upload_data import verified_pieces
+from tierd.remote.object_keys import check_object_size
+from tierd.remote.store import (
+    PART_BYTES,
+    PIECE_BYTES,
+    DeleteOutcome,
+    ObjectInfo,
+    UploadData,
+    UploadInfo,
+    verified_pieces,
+)
 
 RequestHook = Callable[[str, str], None]
 """Called with the operation (the name of the store or upload method) and the key. It may raise."""

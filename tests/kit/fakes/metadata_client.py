@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.kafka_client.cluster_requests import GroupListing, ListedGroup
-from tierd.tiering.kafka_metadata.metadata_client import (
+from tierd.tiering.snapshots.metadata_client import (
     ClusterListing,
     FetchedOffset,
     HighWatermark,

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
+from tierd.base.files import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 _MAX_TORN_BYTES = 1024 * 1024

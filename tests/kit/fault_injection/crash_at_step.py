@@ -14,7 +14,7 @@ from pathlib import Path
 from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.fault_injection.kill_point import TIERER, KillPoint, StepInterceptor, instrument_durable_steps
 from kit.servers import fork_server
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.storage.fs.posix_disk import PosixDisk
 
 Work = Callable[[Disk, Callable[[], None]], None]

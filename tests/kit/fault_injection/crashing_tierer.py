@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from tierd.daemon.tierer import process
+from tierd.daemon.tierer.own import assemble_own_mode
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
-from tierd.remote.store_factory import Bucket, open_store
-from tierd.tierer import process, resources
-from tierd.tierer.modes.own import assemble_own_mode
+from tierd.remote.stores.factory import Bucket, open_store
 
 
 class CrashingStore:
@@ -69,7 +69,7 @@ def main() -> None:
             store: Any = CrashingStore(bucket.store, int(last), after=when == "after")
             return Bucket(store, bucket.keys, bucket.url)
 
-        vars(resources)["open_store"] = open_crashing_store
+        vars(process)["open_store"] = open_crashing_store
     process.main(arguments.fd, assemble_own_mode)
 
 

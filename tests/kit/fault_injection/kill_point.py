@@ -167,13 +167,12 @@ def _named(text: str) -> Callable[[Sequence[Any]], str]:
 
 def instrument_durable_steps(interceptor: StepInterceptor) -> None:
     """Route every durable step of this process through *interceptor*."""
-    from tierd.archive.catalog.catalog import Catalog
-    from tierd.archive.catalog.head_states import HeadStates
-    from tierd.base.disk import fsync_each
+    from tierd.base.files import fsync_each
     from tierd.broker.partitions.registry import Registry
-    from tierd.remote.file.multipart import FileUpload
-    from tierd.remote.file.store import FileStore
-    from tierd.remote.s3.store import S3Store, S3Upload
+    from tierd.reader.catalog.catalog import Catalog
+    from tierd.reader.catalog.partition_records import HeadStates
+    from tierd.remote.stores.file.store import FileStore, FileUpload
+    from tierd.remote.stores.s3.store import S3Store, S3Upload
     from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
     PosixDisk.fsync_files = fsync_each  # so that each file is a step
@@ -201,7 +200,7 @@ def main() -> None:
     if sys.argv[1] == TIERER:
         instrument_durable_steps(StepInterceptor(TIERER, file))
         del sys.argv[1]
-        runpy.run_module("tierd.tierer", run_name="__main__", alter_sys=True)
+        runpy.run_module("tierd.daemon.tierer", run_name="__main__", alter_sys=True)
         return
     from tierd.__main__ import main as tierd
 
@@ -209,7 +208,7 @@ def main() -> None:
     interceptor = StepInterceptor(BROKER, file)
     interceptor.fork_server_pid = tierers.pid
     instrument_durable_steps(interceptor)
-    fork_server.patch_subprocess_exec({"tierd.tierer": (MODULE, TIERER)}, lambda: tierers)
+    fork_server.patch_subprocess_exec({"tierd.daemon.tierer": (MODULE, TIERER)}, lambda: tierers)
     tierd()
 
 

@@ -17,10 +17,9 @@ from kit.servers import fork_server
 from tierd.cli.main import run
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.librdkafka_producer import LibrdkafkaProducer
-from tierd.tools.replay import topic_writer
-from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.target_groups import TargetGroups
-from tierd.tools.replay.target_records import ProgressAppender
+from tierd.recovery.replay import topic_writer
+from tierd.recovery.replay.target_cluster import ProgressAppender, TargetCluster
+from tierd.recovery.replay.target_groups import TargetGroups
 
 _IN_FLIGHT_S = 0.002
 """The delay of a signal that should hit a request in flight."""

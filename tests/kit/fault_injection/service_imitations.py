@@ -7,9 +7,8 @@ from dataclasses import replace
 from itertools import groupby
 
 from kit.fault_injection.kafka_proxy import FETCH
-from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch import iter_batches, rebuild_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
-from tierd.storage.format.batch_rewrite import rebuild_batch
 from tierd.storage.format.records import iter_records
 
 _ABSENT_SINCE_KAFKA_3 = dict.fromkeys(range(62, 100))

@@ -55,8 +55,8 @@ def _before(owner, name, hook):
 
 def _trace_broker(record, *, is_faulty):
     from tierd.broker.network import sender
-    from tierd.broker.network.tls import connection as tls_connection
-    from tierd.storage.segment.delayed_deletion import DelayedFileDeleter
+    from tierd.broker.network import tls as tls_connection
+    from tierd.storage.segment.segment_list import DelayedFileDeleter
 
     inodes, deleted_at_start = {}, {}
 
@@ -111,10 +111,10 @@ def _classify_deletion(fd):
 
 
 def _trace_tierer(record):
-    from tierd.tierer import resources
-    from tierd.tiering.remote_reads.disk_cache import DiskCache
+    from tierd.daemon.tierer import process
+    from tierd.tiering.fetch.disk_cache import DiskCache
 
-    dropped, reader_options = set(), resources.reader_options
+    dropped, reader_options = set(), process.reader_options
 
     def on_drop(_, file):
         dropped.add(file.name)
@@ -123,7 +123,7 @@ def _trace_tierer(record):
     def small_reader_options(*arguments, **options):
         return replace(reader_options(*arguments, **options), cache_bytes=_CACHE_BYTES, open_files=_OPEN_CACHE_FILES)
 
-    resources.reader_options = small_reader_options
+    process.reader_options = small_reader_options
     _before(DiskCache, "drop", on_drop)
     _before(DiskCache, "add", lambda _, name, *__: name in dropped and record(Event.CACHE_FILE_REPLACED))
 
@@ -139,10 +139,10 @@ def main():
     os.fsync = os.fdatasync = lambda _: None  # a slow disk would make the races rare
     if role == _TIERER:
         _trace_tierer(record)
-        runpy.run_module("tierd.tierer", run_name="__main__")
+        runpy.run_module("tierd.daemon.tierer", run_name="__main__")
         return
-    from tierd.tierer import command_line
-    from tierd.worker import client as worker_client
+    from tierd.broker.worker import client as worker_client
+    from tierd.daemon.tierer import command_line
 
     fd_limits.max_open_log_files = lambda: _OPEN_SEGMENTS
     fd_limits.max_remote_read_files = lambda: 2 * _OPEN_CACHE_FILES

@@ -4,15 +4,13 @@ import os
 from dataclasses import replace
 
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogSegment, layout_from_ranges
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote.byte_range import ByteRange
-from tierd.remote.metadata.heads import read_head
+from tierd.reader.catalog.remote_segment import RemoteSegment, TopicState
+from tierd.reader.catalog.schema import CatalogSegment, CopyState, layout_from_ranges
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.epoch_start import EpochStart
+from tierd.remote.store import ByteRange
 from tierd.tiering.retention.preview import remote_only_view
 
 HOUR_MS = 3_600_000

@@ -12,11 +12,11 @@ from pathlib import Path
 from kit.servers.minio import S3Server
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
+from tierd.config.bucket import S3
 from tierd.config.model import RemoteSettings
-from tierd.config.s3 import S3
 from tierd.remote.crc import crc32c
 from tierd.remote.object_keys import PROBE_PREFIX, Keys
-from tierd.remote.store_factory import Bucket, open_store
+from tierd.remote.stores.factory import Bucket, open_store
 from tierd.storage.fs.posix_disk import PosixDisk
 
 SUFFIXES = frozenset({".log", ".indexes", ".rsm-manifest"})

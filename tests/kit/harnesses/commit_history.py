@@ -3,13 +3,13 @@
 import asyncio
 from types import SimpleNamespace
 
+from tierd.protocol.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL, parse_header
 from tierd.storage.format.records import Record
-from tierd.tiering.commit_history.commit_archiver import CommitArchiver
-from tierd.tiering.commit_history.source import LogEnd, OffsetsTopicState
-from tierd.tiering.model.mirror_options import MirrorOptions
-from tierd.wire.offset_records import CommitKey, OffsetCommit, encode_commit, encode_commit_key
+from tierd.tiering.interface.options import MirrorOptions
+from tierd.tiering.snapshots.commit_archiver import CommitArchiver
+from tierd.tiering.snapshots.commit_source import LogEnd, OffsetsTopicState
 
 
 class OffsetsTopic:

@@ -4,11 +4,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.storage.compaction.cleaner import Cleaner
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.compaction.planner import CleanPlan
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanPlan, CleanReport
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record, iter_records

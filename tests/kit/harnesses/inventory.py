@@ -7,17 +7,16 @@ from pathlib import Path
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.head_summary import HeadSummary, load_summary
-from tierd.archive.inventory.spill_file import SpillFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.segment_loader import to_head_entry
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.head_summary import HeadSummary, SpillFile, load_summary
 from tierd.remote import crc
-from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.views import ArchivedPartition, ArchivedTopic
 from tierd.remote.object_keys import Keys
-from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 
 KEYS = Keys("tier/")

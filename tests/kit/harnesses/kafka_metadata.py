@@ -9,10 +9,9 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import until
-from tierd.remote.metadata.group_offset_files import GroupOffset
-from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.group_offsets import GroupOffset, read_kafka_group_offsets
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings, read_kafka_topic_settings
+from tierd.remote.stores.factory import Bucket
 
 _COORDINATOR_IS_STARTING = (KafkaError.NOT_COORDINATOR, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
 

@@ -3,10 +3,10 @@
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.harnesses.records import T0_MS, open_reader
 from tierd.base.ids import Uuid
+from tierd.query.key_indexer import index_topic
 from tierd.remote.crc import crc32c
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tiering.indexing.topic_indexer import index_topic
 
 
 def keyed_log(batches, per_segment, records=1, key_of=lambda offset: b"k%d" % offset):

@@ -15,10 +15,10 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store import ObjectInfo
 
 TOPIC = "orders"

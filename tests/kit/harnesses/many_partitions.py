@@ -8,8 +8,8 @@ from kit.fakes.local_tier import view_of
 from kit.fakes.memory_store import RequestHook
 from kit.golden import golden
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.config.topic_settings import TopicSettings
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.storage.view import PartitionView
 
 _BARRIER_TIMEOUT_S = 20

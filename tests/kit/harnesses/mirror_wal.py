@@ -7,13 +7,12 @@ from pathlib import Path
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
-from tierd.archive.inventory.recovery_reader import RecoveryReader
-from tierd.archive.wal.mirror_section_reader import find_sections
-from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import SystemClock
-from tierd.remote.metadata.group_offset_files import parse_groups
-from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
-from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.reader.inventory.recovery_point import RecoveryReader
+from tierd.reader.wal.mirror_section_reader import find_sections
+from tierd.reader.wal.tail import read_wal_tail
+from tierd.remote.format.group_offsets import parse_groups, read_kafka_group_offsets
+from tierd.remote.format.node_reports import MAX_CLOCK_SKEW_MS
 
 WAL = ("--set=remote.wal.interval.ms=1s", "--set=remote.head.interval.ms=10s")
 _POLL_S = 0.3

@@ -9,23 +9,22 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import FakeLocalTier
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS, TopicSettings
-from tierd.remote.metadata.claims import ClaimHolder
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.claims import ClaimHolder
+from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.format.views import Claim
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.keyring import NO_KEYS, KeyRing
-from tierd.remote.status.views import Claim
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
-from tierd.tiering.model.command_results import CommandProgress, CommandResult
-from tierd.tiering.model.host_state import HostState
-from tierd.tiering.model.mirror_options import MirrorOptions
-from tierd.tiering.model.options import OpenReport, OpenRequest, Role, RunIdentity, TiererOptions
+from tierd.tiering.interface.command_results import CommandProgress, CommandResult
+from tierd.tiering.interface.options import MirrorOptions, OpenReport, OpenRequest, Role, RunIdentity, TiererOptions
+from tierd.tiering.interface.repairs import HostState
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")

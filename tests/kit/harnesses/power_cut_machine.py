@@ -26,19 +26,18 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.fault_injection import crashing_tierer
 from kit.pidfd import pidfd_open
 from kit.servers import fork_server
-from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, RemoteUnavailable, TierdError
 from tierd.broker.broker import Broker
 from tierd.config.listeners import Listener
 from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
 from tierd.config.state_files import CACHE, CATALOG, ERASURES, SET_ASIDE
-from tierd.daemon.commands.table import create_handlers
+from tierd.daemon.control.table import create_handlers
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
-from tierd.daemon.startup.flags import StartFlags
+from tierd.daemon.startup.early_start import StartFlags
+from tierd.daemon.tierer.client import TiererClient
 from tierd.storage.log.log import Log
-from tierd.tierer.client import TiererClient
 
 _TIERER = crashing_tierer.__name__
 HANG_S = 600

@@ -9,13 +9,13 @@ from kit.builders.plugin_bucket import EPOCH
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.events import MissingRecords
-from tierd.archive.records.selection import Selection
-from tierd.remote.segment.keyring import NO_KEYS
-from tierd.remote.store_factory import Bucket
+from tierd.query.archive_reader import ArchiveReader
+from tierd.query.records.events import MissingRecords
+from tierd.query.records.selection import Selection
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.format.segment.keyring import NO_KEYS
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record

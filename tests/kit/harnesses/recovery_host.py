@@ -23,7 +23,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon
 from kit.servers.host import frozen
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 SETTINGS = sets(
     remote_wal_interval_ms="1h",

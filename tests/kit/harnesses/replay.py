@@ -15,12 +15,17 @@ from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import T0_MS, fill_randomly
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access
-from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
-from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.group_offsets import (
+    GroupFile,
+    GroupInventory,
+    GroupOffset,
+    GroupOffsets,
+    KafkaGroupFile,
+    encode_groups,
+    encode_kafka_groups,
+)
+from tierd.remote.format.kafka_snapshots import AccessTable, KafkaAccessFile, ReadState, encode_kafka_access
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record

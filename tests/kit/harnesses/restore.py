@@ -8,20 +8,19 @@ from pathlib import Path
 from types import MappingProxyType
 
 from kit.fakes.failing_disk import FailingDisk
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.segments.segment_cache import SegmentCache
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.base.ids import TopicPartition
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.segments.segment_objects import SegmentCache
+from tierd.recovery.restore.cut.until import CutTarget, UntilCutFinder
+from tierd.recovery.restore.journal import RestoreJournal, RestoreRequest
+from tierd.recovery.restore.partition_directory import RestoredPartition
+from tierd.recovery.restore.plan import RestorePlan, make_plan
+from tierd.recovery.restore.restorer import RestoreProgress, Restorer
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
-from tierd.tools.restore.cut.until.target_scan import CutTarget
-from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
-from tierd.tools.restore.partition_directory import RestoredPartition
-from tierd.tools.restore.plan import RestorePlan, make_plan
-from tierd.tools.restore.restorer import RestoreProgress, Restorer
 
 
 @dataclass

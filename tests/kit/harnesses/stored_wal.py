@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock, Mock
 
 from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, FakeClock, TiererHarness, no_report, run_identity
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.crc import crc32c
+from tierd.remote.format.wal.objects import WalHeader, encode_preamble
+from tierd.remote.format.wal.tables import RANGES, STATE, PartitionState, WalRange, encode_ranges, encode_state
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.preamble import WalHeader, encode_preamble
-from tierd.remote.wal.tables import RANGES, STATE, PartitionState, WalRange, encode_ranges, encode_state
 from tierd.tiering.erase.own_eraser import OwnEraser
-from tierd.tiering.model.erasure import EraseTarget, Erasure
+from tierd.tiering.erase.plan import EraseTarget, Erasure
 from tierd.tiering.wal.record_keeper import WalEnd
 
 

@@ -6,10 +6,10 @@ from contextlib import closing, contextmanager
 from kit.builders.kafka_replica import KafkaReplica
 from kit.harnesses.records import read_all
 from kit.harnesses.verify import VerifyHarness
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.open_notices import read_open_notices
-from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.query.archive_reader import ArchiveReader
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.open_notices import read_open_notices
 from tierd.storage.format import file_names
 
 

@@ -6,16 +6,13 @@ from pathlib import Path
 
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.verify.checkpoint import VerifyCheckpoint, starting_checkpoint
-from tierd.archive.verify.findings import Verdict
-from tierd.archive.verify.local_state import LocalState
-from tierd.archive.verify.request_budget import Budget
-from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
+from tierd.reader.catalog.remote_segment import RemoteSegment, TopicState
+from tierd.reader.verify.checkpoint import Budget, LocalState, VerifyCheckpoint, starting_checkpoint
+from tierd.reader.verify.findings import Verdict
+from tierd.reader.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.remote import crc
 from tierd.remote.store import ObjectStore
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
 
 FRESH = VerifyCheckpoint(url="memory:", deep=False, percent=100.0)

@@ -4,10 +4,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kit.builders.wal import WalBuilder
-from tierd.archive.wal.conversion import convert_wal
-from tierd.archive.wal.plan import plan_conversion
-from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
-from tierd.remote.wal.group_section import GROUPS, encode_group_section
+from tierd.reader.wal.conversion import convert_wal
+from tierd.reader.wal.plan import plan_conversion
+from tierd.remote.format.group_offsets import GroupOffset, GroupOffsets
+from tierd.remote.format.wal.sections import GROUPS, encode_group_section
 from tierd.storage.fs.posix_disk import PosixDisk
 
 

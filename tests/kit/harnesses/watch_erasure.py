@@ -3,8 +3,8 @@
 import asyncio
 
 from kit.checkers.marker_search import MARKER, search_files
-from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.erasure import EraseTarget, Erasure
+from tierd.remote.format.heads import read_head
+from tierd.tiering.erase.plan import EraseTarget, Erasure
 from tierd.watch.commands.eraser import WatchEraser
 
 

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from kit.builders.kafka_log_dirs import remove_segment
-from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.base.offset_ranges import uncovered
+from tierd.reader.inventory.open_notices import read_unverified_ranges
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches
 

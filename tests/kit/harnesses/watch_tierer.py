@@ -10,23 +10,22 @@ from unittest.mock import AsyncMock
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.fakes.memory_store import MemoryStore
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.format.segment.keyring import NO_KEYS
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.keyring import NO_KEYS
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.model.watch_options import WatchOptions
-from tierd.watch.cluster.broker_access import open_broker_access
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.interface.options import TiererOptions, WatchOptions
+from tierd.watch.cluster.cluster_client import open_broker_access
 from tierd.watch.watch_tierer import WatchTierer
 
 KEYS = Keys("p/")

@@ -10,10 +10,10 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import WatchTiererHarness
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.metadata.node_reports import read_node
-from tierd.remote.segment.keyring import NO_KEYS
+from tierd.reader.catalog.schema import CopyState
+from tierd.remote.format.node_reports import read_node
+from tierd.remote.format.segment.keyring import NO_KEYS
 from tierd.watch.commands.copy_command import WatchCopy
 
 MAX_AGE_MS = 60_000

@@ -18,8 +18,8 @@ from tierd.broker.broker import Broker
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.daemon.startup.assembly import LocalStorage, assemble_read_only
+from tierd.daemon.tierer.client import TiererClient
 from tierd.storage.format.batch import iter_batches
-from tierd.tierer.client import TiererClient
 
 if TYPE_CHECKING:
     from broker.client import Client

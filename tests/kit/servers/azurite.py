@@ -19,7 +19,7 @@ from kit.builders.certificates import CertificateAuthority
 from kit.fakes.scripted_http import Exchange, scripted_server
 from tierd.base.clock import SystemClock
 from tierd.config.model import RemoteSettings
-from tierd.remote.store_factory import open_store
+from tierd.remote.stores.factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
 
 PROGRAM = Path.home() / ".cache/tierd-tests/azurite-3.38.0/node_modules/.bin/azurite-blob"

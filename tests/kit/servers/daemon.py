@@ -147,11 +147,13 @@ class Daemon:
 
     def tierer_pids(self) -> list[int]:
         """Pids of the children of the broker process that run the tierer."""
-        return [pid for pid, words in self._children().items() if b"--fd" in words and b"tierd.worker" not in words]
+        return [
+            pid for pid, words in self._children().items() if b"--fd" in words and b"tierd.broker.worker" not in words
+        ]
 
     def worker_pids(self) -> list[int]:
         """Pids of the children of the broker process that run a worker."""
-        return [pid for pid, words in self._children().items() if b"tierd.worker" in words]
+        return [pid for pid, words in self._children().items() if b"tierd.broker.worker" in words]
 
     def _children(self) -> dict[int, bytes]:
         children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()

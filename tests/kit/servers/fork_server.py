@@ -39,7 +39,7 @@ _HIGH = 100
 """A descriptor number above all that the fork server uses."""
 _STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "TZ", "CLOCK_SKEW_S", "TIERD_NO_EXTENSIONS")
 """Prefixes of the environment variables that are read before the fork."""
-_CHILD_MODULES = ("tierd.tierer", "tierd.worker")
+_CHILD_MODULES = ("tierd.daemon.tierer", "tierd.broker.worker")
 _ADOPTION = threading.Lock()
 """One for all servers, because the subreaper flag belongs to the whole process."""
 

@@ -15,11 +15,11 @@ from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon, StartupFailed
 from tierd.base.ids import PartitionId
-from tierd.storage.format.checkpoint_files import read_checkpoint
 from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.metadata_files import read_checkpoint
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
+from tierd.storage.logdir.commit_journal import read_journal
 from tierd.storage.recovery.directory_inspection import list_log_directory
-from tierd.storage.recovery.journal_replay import read_journal
 
 _MAX_REFUSALS = 3
 

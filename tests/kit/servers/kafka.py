@@ -30,8 +30,7 @@ from kit.paths import KIT
 from kit.ports import free_ports
 from tierd.base.ids import Uuid
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import parse_epochs
-from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata
+from tierd.storage.format.metadata_files import parse_epochs, parse_meta_properties, parse_partition_metadata
 
 JAVA = KIT / "java"
 NODE_ID = 1

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kit.ports import free_ports
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY, options
-from tierd.remote.s3.client import make_client
+from tierd.remote.stores.s3.client import make_client
 
 CURRENT = "2025.01"
 OLD = "2024.12"

@@ -11,7 +11,7 @@ from kio.schema.index import api_key_map, schema_name_map
 from kit.document_schemas import build_document_schemas
 from kit.fast_rsa import speed_up_rsa
 from tierd.cli import commands
-from tierd.remote.s3.client import S3Options, make_client
+from tierd.remote.stores.s3.client import S3Options, make_client
 
 _MODULES = (
     "kio.static.primitive",
@@ -19,14 +19,14 @@ _MODULES = (
     "tierd.daemon.offline.status",
     "tierd.daemon.run",
     "tierd.mirror.service",
-    "tierd.remote.s3.capability_probe",
-    "tierd.remote.s3.store",
-    "tierd.remote.segment.ciphers",
-    "tierd.tierer.modes.own",
-    "tierd.tierer.modes.watch",
+    "tierd.remote.stores.s3.capability_probe",
+    "tierd.remote.stores.s3.store",
+    "tierd.remote.format.segment.ciphers",
+    "tierd.daemon.tierer.own",
+    "tierd.daemon.tierer.watch",
     "tierd.watch.cluster.cluster_client",
-    "tierd.web.http_server",
-    "tierd.worker.handlers",
+    "tierd.daemon.http.server",
+    "tierd.broker.worker.handlers",
 )
 """The modules of all commands are imported too."""
 _APIS = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22, 24, 25, 26, 28, 32)

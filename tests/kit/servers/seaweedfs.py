@@ -19,7 +19,7 @@ import boto3
 from botocore.config import Config
 
 from kit.ports import free_ports
-from tierd.remote.s3.client import S3Options
+from tierd.remote.stores.s3.client import S3Options
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client

@@ -10,12 +10,12 @@ from kit.harnesses.bucket import BucketFixture
 from kit.servers import kafka_cluster
 from kit.servers.kafka_cluster import Cluster
 from kit.servers.watch_daemon import WatchDaemon
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import Head, read_head
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.format.heads import Head, read_head
 
 BROKERS = {
     "log.retention.check.interval.ms": "1000",

@@ -8,10 +8,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from broker.client import Client
-from tierd.broker.groups.classic.consumer_protocol import encode_assignment, read_assignment
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.primitives import I16, I32, string
+from tierd.broker.groups.classic_model import encode_assignment, read_assignment
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import I16, I32, string
 
 Reads = dict[str, tuple[int, ...]]
 

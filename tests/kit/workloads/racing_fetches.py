@@ -14,7 +14,7 @@ from io import BytesIO
 
 from crc32c import crc32c
 
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 _PRODUCE, _FETCH = 0, 1
 _PREFIX = struct.Struct(">qiibI")  # base offset, length, leader epoch, magic, CRC

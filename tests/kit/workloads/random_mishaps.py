@@ -40,7 +40,7 @@ from kit.harnesses.bucket import BucketFixture
 from kit.ports import free_ports
 from kit.servers.host import Host, frozen, replace_with_empty
 from tierd.cli.common.control_client import DaemonExited
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey
 
 _OPTIONS = (*transactions.SMALL, "--set", "remote.wal.interval.ms=1000", "--set", "remote.wal.acks.interval.ms=100")
 _DURABLE = {"tierd.acks.durability": "bucket"}

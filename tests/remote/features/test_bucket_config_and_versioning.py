@@ -14,9 +14,9 @@ from tierd.remote import crc
 from tierd.remote.errors import AccessRefused
 from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule, bucket_warnings, read_bucket_config
 from tierd.remote.features.versioning import as_versioned_store
-from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.error_mapping import map_error
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.http.retry import RetryPolicy
+from tierd.remote.stores.s3.error_mapping import map_error
+from tierd.remote.stores.s3.store import S3Store
 from tierd.remote.wrappers.availability import MonitoredStore
 
 if TYPE_CHECKING:

@@ -10,14 +10,14 @@ from botocore.exceptions import ClientError
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Archived, RemoteUnavailable
 from tierd.ipc.rpc import ErrorReply
+from tierd.recovery.thaw.needed_objects import request_objects
 from tierd.remote import crc
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.client import S3Options
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.http.retry import RetryPolicy
+from tierd.remote.stores.s3.client import S3Options
+from tierd.remote.stores.s3.store import S3Store
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.wrappers.availability import MonitoredStore
-from tierd.tools.thaw.retrieval import request_objects
 
 QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 _NUMBER = count(1)

@@ -4,7 +4,7 @@ import pytest
 
 from tierd.base.ids import Uuid
 from tierd.remote.features.bucket_config import BucketConfig, expires_old_versions, lifecycle_warnings
-from tierd.remote.s3.lifecycle_rules import parse_lifecycle_rules
+from tierd.remote.stores.s3.lifecycle_rules import parse_lifecycle_rules
 
 TAG, OTHER_TAG = {"Key": "tierd", "Value": "segment-data"}, {"Key": "tierd", "Value": "other"}
 FREEZE = {"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}

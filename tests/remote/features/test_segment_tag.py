@@ -12,8 +12,8 @@ from kit.servers import azurite, seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
-from tierd.remote.s3.request_defaults import RequestDefaults
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.s3.client import RequestDefaults
+from tierd.remote.stores.s3.store import S3Store
 
 TAGGING = "--set=remote.segment.tag.enable=true"
 

@@ -15,8 +15,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.features.bucket_config import bucket_warnings, expires_old_versions
 from tierd.remote.features.not_checked import VersionsUnreadable
-from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.http.retry import RetryPolicy
+from tierd.remote.stores.s3.store import S3Store
 
 EXPIRE = "<Expiration><Days>30</Days></Expiration>"
 EXPIRE_OLD = "<NoncurrentVersionExpiration><NoncurrentDays>7</NoncurrentDays>{}</NoncurrentVersionExpiration>"

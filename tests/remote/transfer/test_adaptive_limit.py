@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.remote.transfer.adaptive_limit import INITIAL_CONCURRENCY, MAX_CONCURRENCY, AdaptiveLimit
+from tierd.remote.transfer.concurrency import INITIAL_CONCURRENCY, MAX_CONCURRENCY, AdaptiveLimit
 
 ROUND_MS = 50
 

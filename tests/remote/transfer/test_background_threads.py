@@ -4,7 +4,7 @@ import os
 
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.remote.transfer.workers import BACKGROUND_NICE
+from tierd.remote.transfer.task_group import BACKGROUND_NICE
 
 
 def read_nice():

@@ -9,8 +9,7 @@ from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.errors import NotFound, RequestTimedOut, Throttled
 from tierd.remote.transfer import concurrency
-from tierd.remote.transfer.adaptive_limit import AdaptiveLimit
-from tierd.remote.transfer.concurrency import ConcurrencyLimiter
+from tierd.remote.transfer.concurrency import AdaptiveLimit, ConcurrencyLimiter
 from tierd.remote.transfer.priority import Priority, use_priority
 
 WAIT_S = 20

@@ -2,7 +2,7 @@
 
 import random
 
-from tierd.remote.transfer.congestion_limit import MIN_TRANSFERS, CongestionLimit
+from tierd.remote.transfer.concurrency import MIN_TRANSFERS, CongestionLimit
 
 DEMAND = 32
 

@@ -2,8 +2,8 @@
 
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from tierd.remote.transfer.memory import MemoryBudget
 from tierd.remote.transfer.priority import Priority
+from tierd.remote.transfer.scheduler import MemoryBudget
 
 
 def test_a_quarter_of_the_budget_is_kept_for_consumers():

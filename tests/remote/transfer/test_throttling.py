@@ -10,7 +10,7 @@ import pytest
 
 from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
-from tierd.remote.s3.store import S3Store
+from tierd.remote.stores.s3.store import S3Store
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 

@@ -8,7 +8,7 @@ import weakref
 import pytest
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.transfer import workers
+from tierd.remote.transfer import task_group
 from tierd.remote.transfer.priority import Priority, current_priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 
@@ -98,7 +98,7 @@ def test_error_cancels_queued_tasks_and_waits_for_running_ones(transfers):
 
 
 def test_idle_thread_exits_and_does_not_keep_the_result(transfers, monkeypatch):
-    monkeypatch.setattr(workers, "_IDLE_S", 0.5)
+    monkeypatch.setattr(task_group, "_IDLE_S", 0.5)
     freed = threading.Event()
     thread, result = transfers.group().submit(lambda: (threading.current_thread(), {1})).result(WAIT_S)
     alive_when_freed = []

@@ -11,8 +11,8 @@ from kit.fakes.memory_store import MemoryStore
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
-from tierd.remote.http.retry import Retrier, RetryPolicy
 from tierd.remote.store import ObjectInfo
+from tierd.remote.stores.http.retry import Retrier, RetryPolicy
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import AvailabilityTracker, MonitoredStore
 

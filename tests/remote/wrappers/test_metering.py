@@ -9,7 +9,7 @@ from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.object_keys import Keys
-from tierd.remote.store_factory import open_store
+from tierd.remote.stores.factory import open_store
 from tierd.remote.wrappers.metering import NO_TOPIC, RequestUsage, UsageMeter, create_topic_resolver, price_class
 from tierd.storage.fs.posix_disk import PosixDisk
 

@@ -13,12 +13,12 @@ from kit.fakes.clock import FakeClock
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
+from tierd.config.bucket import S3
 from tierd.config.model import RemoteSettings
-from tierd.config.s3 import S3
 from tierd.remote.crc import crc32c
-from tierd.remote.http.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.store import ObjectStore
-from tierd.remote.store_factory import open_store
+from tierd.remote.stores.factory import open_store
+from tierd.remote.stores.http.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.wrappers.availability import AvailabilityTracker
 from tierd.remote.wrappers.rate_limits import Pacer, RateLimits, RequestPriority, request_priority
 from tierd.storage.fs.posix_disk import PosixDisk

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import zstandard
 
 from simulation.reads.cuts import CLOCK_SKEW_MS
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.format.group_offsets import parse_kafka_groups
 
 COMMITS_FOLDER = "tierd/kafka/commits/"
 

@@ -12,9 +12,9 @@ from simulation.kafka.formats import Record
 from simulation.kernel import Violation, kernel
 from simulation.printed_notes import list_printed
 from simulation.programs import start
-from tierd.archive.records.events import MissingRecords
-from tierd.archive.records.not_covered import NotCovered
 from tierd.base.errors import RemoteUnavailable
+from tierd.query.records.events import MissingRecords
+from tierd.query.records.not_covered import NotCovered
 
 EXIT_FAILED, EXIT_USAGE, EXIT_REFUSED = 1, 2, 4
 _FAILURES = {"not_evaluated", "replaced"}

@@ -10,7 +10,7 @@ from simulation.kafka.formats import Batch, Record
 from simulation.kafka_client import KafkaError
 from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 INPUT = "input", 0
 RESULTS = "results"

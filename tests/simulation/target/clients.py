@@ -14,11 +14,9 @@ from simulation.kernel import kernel
 from simulation.target.cluster import CLUSTERS
 from tierd.kafka_client import admin
 from tierd.kafka_client.cluster_requests import GroupListing
-from tierd.kafka_client.produce_codec import ProduceResult
-from tierd.kafka_client.producer_client import ProducerClient
+from tierd.kafka_client.producer import CoordinatorResult, ProducerClient, ProduceResult
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.kafka_client.transaction_coordinator import CoordinatorResult
-from tierd.tools.replay import planner, schema_logs, target_records, target_requests, writer
+from tierd.recovery.replay import planner, schema_logs, target_cluster, writer
 
 _MAX_LATE_S = 3
 
@@ -31,9 +29,9 @@ def connect():
         return (_Admin if properties["bootstrap.servers"] in CLUSTERS else create_other)(properties)
 
     admin.AdminClient = create_admin
-    target_records.Consumer = _Consumer
-    target_records.Producer = _PlainProducer
-    target_requests.ClusterRequests = _Requests
+    target_cluster.Consumer = _Consumer
+    target_cluster.Producer = _PlainProducer
+    target_cluster.ClusterRequests = _Requests
     writer.ProducerClient = _ProducerClient
     schema_logs.classify_record = lambda *_: schema_logs.SchemaLogKind.HISTORY
     planner.find_schema_logs = _find_schema_logs

@@ -6,7 +6,8 @@ from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from simulation.bucket import Bucket, Client
 from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
-from tierd.remote import backends, store_factory
+from tierd.remote.features import server
+from tierd.remote.stores import factory
 
 
 @dataclass(eq=False)
@@ -63,8 +64,8 @@ class VersionedBucket(Bucket):
         self.store = JournalingStore(resolution_ms := rng.choice([1, 1000]))
         self.store.is_locked = rng.random() < 0.25
         kernel.record("bucket", f"times in units of {resolution_ms} ms; Object Lock: {self.store.is_locked}")
-        backends._BY_SCHEME["file"] = replace(backends._BY_SCHEME["file"], has_readable_versions=True)
-        store_factory.FileStore = lambda path, **_: (VersionedClient if f"file:{path}" == self.url else Client)(path)
+        server._BY_SCHEME["file"] = replace(server._BY_SCHEME["file"], has_readable_versions=True)
+        factory.FileStore = lambda path, **_: (VersionedClient if f"file:{path}" == self.url else Client)(path)
 
     def send(self, operation, key, effect):
         """Readers have no delays and no faults, so that nothing changes during a check."""

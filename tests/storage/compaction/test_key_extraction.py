@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kit.checkers.file_formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.raw_records import extract_keys, parse_raw_records, records_at
+from tierd.storage.compaction.batch_cleaner import extract_keys, parse_raw_records, records_at
 from tierd.storage.format.records import Record, encode_records
 
 T0 = 1_700_000_000_000

@@ -8,7 +8,7 @@ from kit.builders.logs import T0, TOPIC_ID, TP
 from kit.harnesses.compaction import COMPACTED
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import TopicSettings
-from tierd.storage.compaction.planner import CleanPlan, plan_clean
+from tierd.storage.compaction.job import CleanPlan, plan_clean
 from tierd.storage.view import PartitionView, SegmentView
 
 HOUR_MS = 3_600_000

@@ -13,10 +13,8 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.compaction import COMPACTED, clean, flush
 from kit.workloads.keyed_records import KeyedWorkload
 from tierd.storage.format.batch import iter_batches
-from tierd.storage.format.offset_index import parse_index
+from tierd.storage.format.indexes import parse_index, parse_time_index, parse_txn_index
 from tierd.storage.format.records import iter_records
-from tierd.storage.format.time_index import parse_time_index
-from tierd.storage.format.txn_index import parse_txn_index
 from tierd.storage.log.log import Log
 
 pytestmark = pytest.mark.slow

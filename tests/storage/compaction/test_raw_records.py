@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from kit.checkers.file_formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.raw_records import decompress_payload, parse_raw_records
-from tierd.storage.compaction.retained_records import RetainedRecords
+from tierd.storage.compaction.batch_cleaner import RetainedRecords, decompress_payload, parse_raw_records
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.compression import Codec

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from kit.checkers.file_formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.raw_records import parse_raw_records
-from tierd.storage.compaction.retained_records import RetainedRecords, locate_retained_records
+from tierd.storage.compaction.batch_cleaner import RetainedRecords, locate_retained_records, parse_raw_records
 from tierd.storage.format.records import Record, encode_records
 
 T0 = 1_700_000_000_000

@@ -25,13 +25,11 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import PendingGap
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
-from tierd.storage.external.followed_log import RemoteLogState
-from tierd.storage.external.remote_only_log import make_remote_only_log
+from tierd.storage.external.followed_log import RemoteLogState, make_remote_only_log
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
-from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file
-from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.format.metadata_files import EpochEntry, encode_partition_metadata
 from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE
 

@@ -11,12 +11,10 @@ from tierd.storage.format.batch import parse_control
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.file_names import Suffix, parse_segment_file
-from tierd.storage.format.offset_index import parse_index
+from tierd.storage.format.indexes import parse_index, parse_time_index, parse_txn_index
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import parse_snapshot
-from tierd.storage.format.time_index import parse_time_index
-from tierd.storage.format.txn_index import parse_txn_index
 
 CLEAN = golden("kafka") / "clean"
 PARTITIONS = sorted(path.name for path in CLEAN.iterdir() if path.is_dir())

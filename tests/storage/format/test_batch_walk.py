@@ -14,27 +14,27 @@ from kit.checkers.file_formats import mutations
 from kit.harnesses.compaction import run_job
 from kit.harnesses.records import T0_MS, random_record
 from kit.harnesses.uncompiled import SCALE, needs_compiled, uncompiled
-from tierd.archive.verify import content_check
-from tierd.archive.verify.content_check import ExpectedSegment, check_content
-from tierd.archive.verify.missing_offsets import Coverage
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import Uuid
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.reader.verify import content_check
+from tierd.reader.verify.content_check import ExpectedSegment, check_content
+from tierd.reader.verify.findings import Coverage
+from tierd.remote.format.segment.manifest import IndexFiles
+from tierd.remote.format.views import EpochStart
+from tierd.storage.compaction.batch_cleaner import extract_keys, parse_raw_records, records_at
 from tierd.storage.compaction.job import CleanJob, SourceSegment
-from tierd.storage.compaction.raw_records import extract_keys, parse_raw_records, records_at
-from tierd.storage.format import batch_walk, segment_scan, smallest_timestamp
+from tierd.storage.format import batch_walk, segment_scan, timestamps
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL, parse_header
 from tierd.storage.format.batch_walk import walk_bounds, walk_headers
 from tierd.storage.format.compression import Codec, compress, decompress
+from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.format.records import Record, encode_records
-from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.storage.log import record_validation
-from tierd.storage.log.record_validation import RecordChecks, validate_records, validate_records_inline
+from tierd.storage.log import batch_validation
+from tierd.storage.log.batch_validation import RecordChecks, validate_records, validate_records_inline
 from tierd.storage.segment.sparse_index import IndexBuilder
-from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
+from tierd.tiering.fetch.extents import ExtentBatchTableBuilder
 from tierd.tiering.upload.batch_validator import BatchValidator
 
 BASE = 100
@@ -246,16 +246,16 @@ def test_upload_validation():
 
 
 def test_timestamp_scan_of_small_compressed_batches_stays_within_its_limit(monkeypatch):
-    monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 20_000)
+    monkeypatch.setattr(timestamps, "_INITIAL_WORK", 20_000)
     pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - n)] for n in range(BASE, 200, 2)]
     raw = b"".join(encode_batch(pair, codec=Codec.SNAPPY) for pair in pairs)
     assert validate_upload(raw, 200, 1000)[0] == T0_MS - 198
-    monkeypatch.setattr(smallest_timestamp, "_WORK_PER_STORED_BYTE", 4)
+    monkeypatch.setattr(timestamps, "_WORK_PER_STORED_BYTE", 4)
     assert validate_upload(raw, 200, 1000)[0] is None
 
 
 def test_work_limit_does_not_depend_on_the_piece_size(monkeypatch):
-    monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 0)
+    monkeypatch.setattr(timestamps, "_INITIAL_WORK", 0)
     results = []
     for value_bytes in range(0, 30_000, 500):
         pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - 1)] for n in range(BASE, 120, 2)]
@@ -276,7 +276,7 @@ def test_produce_validation():
             continue
         result = assert_same(seed, validate_records, memoryview(raw), header, checks)
         inline = outcome(validate_records_inline, memoryview(raw), header, checks)
-        assert inline == result or inline[0] is record_validation.ValidationDeferred, f"seed {seed}"
+        assert inline == result or inline[0] is batch_validation.ValidationDeferred, f"seed {seed}"
         passed += outcome(result.check) is None
     assert 500 < passed / SCALE < 1500
 

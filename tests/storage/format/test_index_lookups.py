@@ -5,8 +5,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.offset_index import IndexEntry, OffsetIndex, encode_entry, encode_index, parse_index
-from tierd.storage.format.time_index import TimeEntry, TimeIndex, encode_time_entry, encode_time_index, parse_time_index
+from tierd.storage.format.indexes import (
+    IndexEntry,
+    OffsetIndex,
+    TimeEntry,
+    TimeIndex,
+    encode_entry,
+    encode_index,
+    encode_time_entry,
+    encode_time_index,
+    parse_index,
+    parse_time_index,
+)
 
 BASE = 1000
 NUMBERS = st.lists(st.integers(1, 200), max_size=30, unique=True).map(sorted)

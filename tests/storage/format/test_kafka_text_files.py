@@ -7,8 +7,13 @@ from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.daemon.startup.data_directories import with_adopted_node_id
-from tierd.storage.format.checkpoint_files import EpochEntry, parse_epochs, read_checkpoint
-from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata
+from tierd.storage.format.metadata_files import (
+    EpochEntry,
+    parse_epochs,
+    parse_meta_properties,
+    parse_partition_metadata,
+    read_checkpoint,
+)
 from tierd.storage.fs.node_and_topic_ids import load_or_assign_identity, read_identity, read_topic_id
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.offset_checkpoints import OffsetCheckpoints

@@ -17,7 +17,7 @@ from tierd.storage.format.compression import LIMIT_BYTES
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.segment.log_reader import iter_batch_positions
-from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
+from tierd.tiering.fetch.extents import ExtentBatchTableBuilder
 from tierd.tiering.upload.batch_validator import BatchValidator
 
 MIB = 1 << 20

@@ -13,7 +13,7 @@ from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import WINDOW_BYTES, read_header, scan_segment
 from tierd.storage.segment.log_reader import iter_batch_positions
-from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
+from tierd.tiering.fetch.extents import ExtentBatchTableBuilder
 from tierd.tiering.upload.batch_validator import BatchValidator
 
 every_format = pytest.mark.parametrize(("magic", "codec"), [(m, c) for m in (0, 1) for c in (NONE, GZIP, SNAPPY, LZ4)])

@@ -5,32 +5,38 @@ from hypothesis import strategies as st
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.java_properties import parse_properties
-from tierd.storage.format import varint
+from tierd.storage.format import records as varint
 from tierd.storage.format.batch import assign_offset_and_epoch, encode_batch, iter_batches
 from tierd.storage.format.batch_header import check_crc, encode_header, parse_header
-from tierd.storage.format.checkpoint_files import (
-    EpochEntry,
-    encode_checkpoint,
-    encode_epochs,
-    parse_checkpoint,
-    parse_epochs,
-)
 from tierd.storage.format.compression import Codec, compress, decompress
+from tierd.storage.format.indexes import (
+    AbortedEntry,
+    IndexEntry,
+    TimeEntry,
+    encode_index,
+    encode_time_index,
+    encode_txn_index,
+    parse_index,
+    parse_time_index,
+    parse_txn_index,
+)
 from tierd.storage.format.metadata_files import (
+    EpochEntry,
     MetaProperties,
+    encode_checkpoint,
     encode_clean_shutdown,
+    encode_epochs,
     encode_meta_properties,
     encode_partition_metadata,
     encode_properties,
+    parse_checkpoint,
     parse_clean_shutdown,
+    parse_epochs,
     parse_meta_properties,
     parse_partition_metadata,
 )
-from tierd.storage.format.offset_index import IndexEntry, encode_index, parse_index
 from tierd.storage.format.records import Record, encode_records, iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
-from tierd.storage.format.time_index import TimeEntry, encode_time_index, parse_time_index
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 
 I16, I31, I63 = st.integers(0, 2**15 - 1), st.integers(0, 2**31 - 1), st.integers(0, 2**63 - 1)
 TIMES = st.integers(0, 2**53)

@@ -10,7 +10,7 @@ from kit.builders import legacy
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.golden import partitions
 from kit.harnesses.records import T0_MS, fill_randomly
-from tierd.storage.format import compression, smallest_timestamp
+from tierd.storage.format import compression, timestamps
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record, iter_records
@@ -127,14 +127,14 @@ def test_undecodable_batch_gives_none(raw):
 
 
 def test_work_is_limited_by_the_stored_size(monkeypatch):
-    monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 100_000)
+    monkeypatch.setattr(timestamps, "_INITIAL_WORK", 100_000)
     assert scan(batch(0, -1, value=Random(1).randbytes(200_000), codec=Codec.ZSTD)) == T0_MS - 1
     assert scan(batch(0, -1, value=bytes(200_000), codec=Codec.ZSTD)) is None
 
 
 @pytest.mark.parametrize("piece_bytes", [1 << 19, 1 << 30])
 def test_huge_batch_is_not_read_unless_its_header_suffices(piece_bytes):
-    value = bytes(smallest_timestamp.MAX_BATCH_BYTES)
+    value = bytes(timestamps.MAX_BATCH_BYTES)
     assert scan(batch(0, 1, value=value), piece_bytes) is None
     assert scan(batch(0, value=value), piece_bytes) == T0_MS
 

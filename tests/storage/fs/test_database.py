@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kit.fault_injection import mounts
-from tierd.archive.catalog.catalog import Catalog
 from tierd.base.errors import DiskFull, StartRefused
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import BALLAST
 from tierd.config.topic_settings import MIB
+from tierd.daemon.tierer.process import open_catalog
+from tierd.reader.catalog.catalog import Catalog
 from tierd.storage.fs import ballast, database
 from tierd.storage.fs.database import DatabaseDamaged, open_database, open_read_only, quarantine_database, transaction
-from tierd.tierer.resources import open_catalog
 
 STEPS = ("CREATE TABLE t (a INTEGER, b BLOB)",)
 NAME = "db.sqlite"

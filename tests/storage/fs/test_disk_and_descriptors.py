@@ -9,9 +9,9 @@ import pytest
 from kit.builders.logs import TP
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
-from tierd.base.disk import write_atomically
 from tierd.base.errors import DiskFull
-from tierd.storage.fs.disk_reserve import DiskReserve
+from tierd.base.files import write_atomically
+from tierd.storage.fs.disk_space import DiskReserve
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.state.quarantine import Quarantine

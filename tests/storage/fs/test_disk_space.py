@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from tierd.checks.doctor.host import Directory, Role, judge_space, measure_space
 from tierd.config.model import Settings
 from tierd.config.topic_settings import GIB
-from tierd.doctor.directories import Directory, Role
-from tierd.doctor.disks import judge_space, measure_space
 from tierd.storage.fs import ballast
 from tierd.storage.fs.disk_space import measure_disk_space
 from tierd.storage.fs.posix_disk import PosixDisk

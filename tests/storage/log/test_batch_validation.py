@@ -27,7 +27,7 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
-from tierd.storage.log.append import AppendResult
+from tierd.storage.log.roll import AppendResult
 
 UNTIERED = TopicSettings(remote_storage_enable=False)
 TOPICS = {

@@ -18,7 +18,7 @@ from kit.golden import golden
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import OffsetOutOfRange
 from tierd.storage.format.batch import iter_batches
-from tierd.storage.format.txn_index import ENTRY_BYTES
+from tierd.storage.format.indexes import TXN_ENTRY_BYTES
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 
@@ -118,7 +118,7 @@ def test_aborted_transactions_are_listed_by_range(final: LogDirectory) -> None:
     log = final.logs[TopicPartition("txn", 0)]
     everything = log.aborted(0, log.log_end)
     files = (golden("kafka") / "final" / "txn-0").glob("*.txnindex")
-    assert len(everything) == sum(path.stat().st_size for path in files) // ENTRY_BYTES
+    assert len(everything) == sum(path.stat().st_size for path in files) // TXN_ENTRY_BYTES
     first = everything[0]
     assert first in log.aborted(first.first_offset, first.first_offset + 1)
     assert log.aborted(log.log_end, log.log_end) == ()

@@ -16,9 +16,9 @@ from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import VerifyHarness, reasons, topic_of, verdicts
 from kit.seeds import seeds
-from tierd.archive.verify.findings import Verdict
 from tierd.base.offset_ranges import merge_spans
-from tierd.remote.store_factory import Bucket
+from tierd.reader.verify.findings import Verdict
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.log.mirror_appender import MirrorAppender
 

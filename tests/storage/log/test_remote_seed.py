@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes
-from tierd.storage.format.checkpoint_files import encode_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.metadata_files import encode_epochs
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory

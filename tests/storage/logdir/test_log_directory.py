@@ -11,7 +11,7 @@ from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, cop
 from kit.harnesses.compaction import flush
 from tierd.base.errors import StartRefused
 from tierd.storage.fs.directory_lock import DirectoryLock
-from tierd.storage.segment.load_progress import LoadProgress
+from tierd.storage.segment.index_rebuild import LoadProgress
 
 
 def test_lock_excludes_other_processes(tmp_path: Path) -> None:

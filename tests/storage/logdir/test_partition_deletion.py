@@ -8,7 +8,7 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from tierd.base.ids import TopicPartition
-from tierd.storage.logdir.partition_deletion import PartitionDeleter, PendingDeletion
+from tierd.storage.logdir.log_directory import PartitionDeleter, PendingDeletion
 
 PARTS = [TopicPartition("t", number) for number in range(3)]
 

@@ -25,7 +25,7 @@ from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import tree
 from tierd.storage.format import file_names
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.watch.log_dirs.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.watch.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.watch.pins.pin_directory import HardLinkHolder
 from tierd.watch.pins.pin_store import PinStore
 

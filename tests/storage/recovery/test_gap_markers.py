@@ -2,8 +2,8 @@
 
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
+from tierd.storage.format.indexes import AbortedEntry, encode_txn_index
 from tierd.storage.format.records import Record
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.recovery.gap_markers import GapMarkerWriter, find_unmarked_gap
 

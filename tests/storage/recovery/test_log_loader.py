@@ -8,12 +8,12 @@ import pytest
 from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import assign_offset_and_epoch
-from tierd.storage.format.checkpoint_files import encode_checkpoint
 from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.indexes import encode_time_entry
+from tierd.storage.format.metadata_files import encode_checkpoint
 from tierd.storage.format.snapshot_file import encode_snapshot
-from tierd.storage.format.time_index import encode_time_entry
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.segment.load_progress import LoadCancelled, LoadProgress
+from tierd.storage.segment.index_rebuild import LoadCancelled, LoadProgress
 
 pytestmark = pytest.mark.slow
 

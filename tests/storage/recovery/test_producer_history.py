@@ -7,7 +7,7 @@ import pytest
 from kit.builders.logs import T0, TP, DataDirectory, batch
 from tierd.storage.errors import OutOfOrderSequence
 from tierd.storage.log.log import Log
-from tierd.storage.recovery import producer_history
+from tierd.storage.recovery import log_loader
 
 COUNT = 3
 
@@ -62,7 +62,7 @@ def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path
 
 
 def test_history_search_is_limited_to_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(producer_history, "TAIL_BYTES", 1000)
+    monkeypatch.setattr(log_loader, "TAIL_BYTES", 1000)
     data_dir = DataDirectory(tmp_path)
     directory = data_dir.open()
     log = data_dir.new_log(directory)

@@ -19,8 +19,8 @@ from kit.builders.logs import (
 from kit.golden import golden, partitions
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import ProducerFenced, ReadOnly
-from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import Suffix, segment_file
+from tierd.storage.format.metadata_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.log import Log
 from tierd.storage.state.offset_gaps import GAP_COPY_PREFIX

@@ -11,9 +11,9 @@ import pytest
 from kit.builders.logs import T0, TP, OpenLog, batch, slice_bytes
 from kit.harnesses.compaction import flush
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.txn_index import ENTRY_BYTES, parse_txn_index
+from tierd.storage.format.indexes import TXN_ENTRY_BYTES, parse_txn_index
 from tierd.storage.log.log import Log
-from tierd.storage.recovery.txn_index_rebuild import find_aborted
+from tierd.storage.recovery.segment_recovery import find_aborted
 from tierd.storage.state.quarantine import TXN_INVENTORY_DIRECTORY
 from tierd.storage.view import AbortedTxn
 
@@ -51,7 +51,7 @@ def flip(at: int) -> Callable[[Path], None]:
 DAMAGE: dict[str, Callable[[Path], object]] = {
     "random": lambda path: path.write_bytes(random.Random(5).randbytes(path.stat().st_size)),
     "torn": lambda path: os.truncate(path, path.stat().st_size - 10),
-    "an entry less": lambda path: os.truncate(path, path.stat().st_size - ENTRY_BYTES),
+    "an entry less": lambda path: os.truncate(path, path.stat().st_size - TXN_ENTRY_BYTES),
     "producer": flip(2 + 7),
     "first offset": flip(2 + 8 + 7),
     "version": flip(1),
@@ -86,7 +86,7 @@ def test_corrupt_index_is_rebuilt_on_first_use(damaged: OpenLog, kind: str) -> N
     assert aside == ([bad] if bad else [])
 
 
-@pytest.mark.parametrize("less_bytes", [3, ENTRY_BYTES])
+@pytest.mark.parametrize("less_bytes", [3, TXN_ENTRY_BYTES])
 def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: OpenLog, less_bytes: int) -> None:
     log = damaged.log
     before = everything(log)
@@ -140,7 +140,7 @@ def test_index_deleted_at_runtime_is_rebuilt(damaged: OpenLog) -> None:
     victim.unlink()
     everything(log)
     assert victim.read_bytes() == good
-    assert len(good) % ENTRY_BYTES == 0
+    assert len(good) % TXN_ENTRY_BYTES == 0
 
 
 @pytest.mark.parametrize("clean", [True, False])
@@ -166,7 +166,7 @@ def test_inventory_detects_a_missing_entry(damaged: OpenLog, clean: bool) -> Non
     damaged.directory.close(clean=clean)
     victim = sorted(log.directory.glob("*.txnindex"))[1]
     good = victim.read_bytes()
-    os.truncate(victim, len(good) - ENTRY_BYTES)
+    os.truncate(victim, len(good) - TXN_ENTRY_BYTES)
     for again in (False, True):  # the second startup detects it although the index was not used after the first
         damaged.directory = damaged.data_dir.open()
         if again:

@@ -7,7 +7,7 @@ import pytest
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.file_names import log_file, snapshot_file
 from tierd.storage.format.records import Record
-from tierd.storage.segment.first_append import estimate_first_append_ms
+from tierd.storage.segment.segment_list import estimate_first_append_ms
 
 
 @pytest.mark.parametrize(

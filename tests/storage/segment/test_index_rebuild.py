@@ -23,7 +23,7 @@ from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.log.log import Log
-from tierd.storage.segment.repair_queue import RepairTask
+from tierd.storage.segment.index_rebuild import RepairTask
 
 _ENTRY = struct.Struct(">ii")
 

@@ -20,7 +20,7 @@ from tierd.storage.format.file_names import TMP, Suffix, segment_file
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.segment.repair_queue import RepairTask
+from tierd.storage.segment.index_rebuild import RepairTask
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 SETTINGS = replace(SMALL, file_delete_delay_ms=0)

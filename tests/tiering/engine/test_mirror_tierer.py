@@ -13,28 +13,27 @@ from kit.harnesses.kafka_metadata import ArchivedMetadata
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import replaced
-from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
+from tierd.daemon.mirroring import describe_source
 from tierd.kafka_client.group_offset_client import OffsetFetchEntry
-from tierd.remote.metadata.coverage_report import CoverageReport
-from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
-from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import find_latest_times, read_node
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.reader.inventory.open_notices import read_unverified_ranges
+from tierd.recovery.restore.cut.recovery_point import choose_time
+from tierd.recovery.restore.journal import RestoreRequest
+from tierd.recovery.restore.topic_settings import plan_settings
+from tierd.remote.format.heads import ALL_OFFSETS, read_head
+from tierd.remote.format.kafka_snapshots import read_kafka_topic_settings
+from tierd.remote.format.node_reports import CoverageReport, find_latest_times, read_node
+from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.topic_files import read_topic
 from tierd.remote.object_keys import Series
-from tierd.remote.status.unverified import UnverifiedReason
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
-from tierd.tierer.mirror_reporter import describe_source
-from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult
-from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
-from tierd.tiering.model.repairs import RepairKind, select_repairs
-from tierd.tools.restore.cut.consistent.recovery_point import choose_time
-from tierd.tools.restore.journal import RestoreRequest
-from tierd.tools.restore.topic_settings import plan_settings
+from tierd.tiering.interface.command_results import CommandOutcome, CommandResult
+from tierd.tiering.interface.options import MirrorOptions, SourceState
+from tierd.tiering.interface.repairs import RepairKind, select_repairs
+from tierd.tiering.snapshots.metadata_client import MetadataClient
 
 NAME = "codec-none"
 OWN_CONFIG = {"retention.ms": "86400000000000"}

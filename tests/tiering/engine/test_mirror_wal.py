@@ -5,17 +5,17 @@ from types import SimpleNamespace
 
 from kit.harnesses.commit_history import OffsetsTopic
 from kit.harnesses.own_tierer import KEYS
-from tierd.archive.listing.commit_history import StoredHistory
-from tierd.archive.wal.mirror_section_reader import build_node_reports, find_coverage, find_sections
-from tierd.archive.wal.tail import WalTail
-from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
-from tierd.remote.metadata.node_reports import NODE, find_latest_times
+from tierd.reader.listing.commit_history import StoredHistory
+from tierd.reader.wal.mirror_section_reader import build_node_reports, find_coverage, find_sections
+from tierd.reader.wal.tail import WalTail
+from tierd.remote.format.group_offsets import read_kafka_group_offsets
+from tierd.remote.format.node_reports import NODE, find_latest_times
+from tierd.remote.format.wal.objects import Preamble
+from tierd.remote.format.wal.tables import PartitionState
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.preamble import Preamble
-from tierd.remote.wal.tables import PartitionState
 from tierd.status.mirror_progress import FetchState
-from tierd.tiering.engine.mirror_wal import MirrorWal
-from tierd.tiering.startup.mirror_documents import store_mirror_documents
+from tierd.tiering.engine.mirror_tierer import MirrorWal
+from tierd.tiering.fencing.claim_acquirer import store_mirror_documents
 from tiering.engine import test_mirror_tierer
 from tiering.engine.test_mirror_tierer import NAME
 

@@ -9,8 +9,8 @@ import pytest
 from tierd.base.clock import SystemClock
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import RequestRefused
-from tierd.tiering.core.failure_tracker import FailureTracker
-from tierd.tiering.engine.periodic_jobs import PeriodicJobs
+from tierd.tiering.engine.base_tierer import PeriodicJobs
+from tierd.tiering.failures import FailureTracker
 
 
 def step_wall_clock(monkeypatch, step_ms):

@@ -11,10 +11,10 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.topic_files import read_topic
 
 
 def test_shutdown_abandons_a_job_blocked_on_the_bucket_without_a_warning(

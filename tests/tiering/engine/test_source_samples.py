@@ -5,9 +5,8 @@ from types import SimpleNamespace
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import DAY_MS
-from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.tiering.model.mirror_options import SourceState, SourceTopic
-from tierd.tiering.reports.recovery_points import RecoveryPointTracker
+from tierd.tiering.interface.options import SourceState, SourceTopic
+from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory, RecoveryPointTracker
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 

@@ -17,11 +17,11 @@ from kit.harnesses.watch_tierer import WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.tiering.erase import topic_objects
 from tierd.tiering.erase.own_eraser import OwnEraser
+from tierd.tiering.erase.plan import EraseTarget, Erasure
 from tierd.tiering.erase.topic_objects import TopicObjects
-from tierd.tiering.model.erasure import EraseTarget, Erasure
 from tierd.watch.commands.eraser import WatchEraser
 from tierd.watch.commands.erasure_planner import ErasurePlanner
 
@@ -30,9 +30,9 @@ PARTITIONS, SEGMENTS = 4, 10
 
 @pytest.fixture(autouse=True)
 def _one_partition_fills_the_budget(monkeypatch):
-    monkeypatch.setattr("tierd.archive.catalog.segment_memory._SEGMENT_BYTES", 1 << 30)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 2)
+    monkeypatch.setattr("tierd.reader.catalog.segment_scans._SEGMENT_BYTES", 1 << 30)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 2)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_HEAD_ENTRIES", 2)
 
 
 def record_calls(monkeypatch, events, owner, name):

@@ -5,9 +5,9 @@ import threading
 from unittest.mock import AsyncMock
 
 from kit.harnesses.own_tierer import KEYS, no_report, run_identity, run_with_tierer
-from tierd.remote.metadata.heads import read_head
+from tierd.remote.format.heads import read_head
 from tierd.tiering.erase.own_eraser import OwnEraser
-from tierd.tiering.model.erasure import EraseTarget, Erasure, LocalSegments
+from tierd.tiering.erase.plan import EraseTarget, Erasure, LocalSegments
 
 
 async def record(harness, view):

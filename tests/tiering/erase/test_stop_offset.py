@@ -4,7 +4,7 @@ import pytest
 
 from tierd.base.ids import Uuid
 from tierd.storage.view import SegmentView
-from tierd.tiering.model.erasure import EraseTarget, Erasure, describe_kept, find_stop
+from tierd.tiering.erase.plan import EraseTarget, Erasure, describe_kept, find_stop
 
 OLD, NEW, BEFORE_MS = 99, 100, 100
 A, B = Uuid(b"a" * 16), Uuid(b"b" * 16)

@@ -12,7 +12,7 @@ from tierd.remote.features.server import identify_s3_server
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.tiering.erase.topic_objects import TopicObjects, find_partitions
 
 ID, KEYS = Uuid(b"i" * 16), Keys("p/")

@@ -2,8 +2,8 @@
 
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.stored_wal import with_wal
-from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.erasure import EraseResult, RemainderKind
+from tierd.remote.format.heads import read_head
+from tierd.tiering.erase.plan import EraseResult, RemainderKind
 from tierd.tiering.wal.release_policy import GRACE_MS
 
 

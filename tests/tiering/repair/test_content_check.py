@@ -6,13 +6,12 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 def _flip(harness: TiererHarness, key: str) -> bytes:

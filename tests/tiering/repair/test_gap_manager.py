@@ -11,24 +11,29 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
 from kit.harnesses.verify import verdicts
-from tierd.archive.catalog.gap_records import OffsetRanges
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.verify.checkpoint import VerifyCheckpoint
-from tierd.archive.verify.findings import Verdict
-from tierd.archive.verify.request_budget import Budget
-from tierd.archive.verify.verifier import Verifier, VerifyReport
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.partition_records import OffsetRanges
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.verify.checkpoint import Budget, VerifyCheckpoint
+from tierd.reader.verify.findings import Verdict
+from tierd.reader.verify.verifier import Verifier, VerifyReport
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.heads import Gap, read_head
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.heads import Gap, read_head
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import LogSlice, PartitionView
-from tierd.tiering.core.upload_pause import Pause
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.gap_rows import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
-from tierd.tiering.remote_reads.range_fetcher import SegmentGone
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.context.bucket_usage import Pause
+from tierd.tiering.fetch.range_fetcher import SegmentGone
+from tierd.tiering.fetch.remote_reader import RemoteReader
+from tierd.tiering.interface.command_results import (
+    HOLE,
+    CommandOutcome,
+    MissingRange,
+    find_holes,
+    select_ranges,
+    subtract_accepted,
+)
 
 
 def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import Fault, FaultKind, LostSegments
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.lost_segments import Fault, FaultKind, LostSegments
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CopyState
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 async def _copied(harness: TiererHarness) -> tuple[PartitionView, RemoteSegment]:

@@ -10,13 +10,13 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import Fault, FaultKind, LostSegments
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.remote.metadata.claims import CLAIM, OwnerClaim
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.status.views import ClaimState
+from tierd.reader.catalog.lost_segments import Fault, FaultKind, LostSegments
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.remote.format.claims import CLAIM, OwnerClaim
+from tierd.remote.format.segment.manifest import parse_manifest
+from tierd.remote.format.views import ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.tiering.repair.checker import lacks_only_manifest
 
 MISSING_MANIFEST = Fault(FaultKind.MISSING_MANIFEST, "any text")

@@ -5,7 +5,7 @@ import asyncio
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, run_identity
-from tierd.tiering.model.mirror_options import MirrorOptions
+from tierd.tiering.interface.options import MirrorOptions
 
 
 def test_a_gap_inside_a_segment_is_listed_and_accepted(tmp_path):

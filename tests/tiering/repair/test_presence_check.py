@@ -9,12 +9,12 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses import watch_tierer
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.crc import crc32c
-from tierd.remote.status.views import ClaimState
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.remote.format.views import ClaimState
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 def delete(store, prefix):

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.tiering.repair.purge_policy import Purged, PurgeEvidence, Unexplained, judge_purge
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.tiering.repair.purge_check import Purged, PurgeEvidence, Unexplained, judge_purge
 
 
 def settings(overrides):

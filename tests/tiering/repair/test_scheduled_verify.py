@@ -8,13 +8,12 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
-from tierd.archive.verify import checkpoint
-from tierd.archive.verify.last_failure import VerifyFailure, read_failure
-from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.ids import Uuid
+from tierd.config.model import VerifySchedule
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
-from tierd.config.verify_schedule import VerifySchedule
+from tierd.reader.verify import checkpoint
+from tierd.reader.verify.last_result import VerifyFailure, read_failure, read_last_success_ms
 from tierd.remote import crc
 from tierd.storage.view import PartitionView
 

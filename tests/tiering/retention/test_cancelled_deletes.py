@@ -13,19 +13,19 @@ from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity, run_with_tierer
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness, topic_of, verdicts
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.archive_contents import ArchiveContents
-from tierd.archive.records.not_covered import NotCoveredKind, find_not_covered
-from tierd.archive.records.selection import Selection
-from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import DAY_MS
+from tierd.query.records.not_covered import NotCoveredKind, find_not_covered
+from tierd.query.records.selection import Selection
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.archive_contents import ArchiveContents
+from tierd.reader.verify.findings import Verdict
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.heads import HEAD, read_head
+from tierd.remote.format.heads import HEAD, read_head
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.tiering.erase.own_eraser import OwnEraser
-from tierd.tiering.model.erasure import EraseTarget, Erasure
+from tierd.tiering.erase.plan import EraseTarget, Erasure
 from tierd.tiering.startup.catalog_rebuild import rebuild_catalog
 
 
@@ -335,7 +335,7 @@ def test_refused_delete_is_cancelled(tmp_path, monkeypatch):
 @pytest.mark.parametrize("state", ["kept", "put back", "old versions"])
 def test_erasure_by_time_spares_newer_expired_segments(tmp_path, monkeypatch, state):
     # The recorded log has timestamps after the harness's time of appending.
-    monkeypatch.setattr("tierd.tiering.model.erasure.latest_plausible_ms", lambda append_ms: append_ms + DAY_MS)
+    monkeypatch.setattr("tierd.tiering.erase.plan.latest_plausible_ms", lambda append_ms: append_ms + DAY_MS)
 
     async def test(log):
         if state != "kept":

@@ -8,8 +8,7 @@ import pytest
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.view import SegmentView
-from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, preview_change
-from tierd.tiering.retention.preview import remote_only_view
+from tierd.tiering.retention.preview import ChangedLog, ChangePreview, preview_change, remote_only_view
 
 SEGMENTS = [
     SegmentView(base=base, next_base=base + 10, size_bytes=100, largest_timestamp_ms=base, append_ms=base)

@@ -8,21 +8,21 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.gap_records import DroppedOffsets, subtract_committed
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import Gap, read_head
+from tierd.daemon.tierer.admin_handlers import explain_partition
+from tierd.reader.catalog.partition_records import DroppedOffsets, subtract_committed
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.verify.findings import Verdict
+from tierd.remote.format.heads import Gap, read_head
 from tierd.remote.object_keys import ObjectKind
 from tierd.storage.errors import StorageFailed
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tierer.admin_handlers import explain_partition
-from tierd.tiering.admin.status import status_notes
-from tierd.tiering.core.upload_pause import Pause
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.context.bucket_usage import Pause
+from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.retention.emergency_drop import DROP_SETTING, EmergencyDropper, describe_dropped, select_oldest
+from tierd.tiering.status import status_notes
 from tiering.repair.test_gap_manager import not_ok
 
 A, B = PartitionId(Uuid(b"a" * 16), 0), PartitionId(Uuid(b"b" * 16), 0)

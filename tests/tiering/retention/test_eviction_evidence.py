@@ -12,14 +12,14 @@ from kit.fakes.local_tier import view_of
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, no_report, run_identity
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, replaced
-from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.reader.verify.findings import Verdict
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.segment.keyring import KeyRing
-from tierd.remote.store_factory import Bucket
-from tiering.admin.test_key_rotation import key, ring
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.segment.keyring import KeyRing
+from tierd.remote.stores.factory import Bucket
 from tiering.retention.test_emergency_drop import FakeDisk, create_dropper
+from tiering.test_key_rotation import key, ring
 
 MANIFEST = ".rsm-manifest"
 

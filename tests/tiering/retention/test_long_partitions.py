@@ -22,16 +22,15 @@ from kit.harnesses.aged_tierer import (
 )
 from kit.harnesses.many_partitions import record_requests, segment_listings
 from kit.harnesses.own_tierer import SETTINGS, no_report, run_with_tierer
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
 from tierd.storage.retention import plan_total_retention
-from tierd.tiering.core import expiry_plan
-from tierd.tiering.core.expiry_plan import find_expired
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.retention.change_preview import ChangedLog, preview_change, preview_stored_change
-from tierd.tiering.retention.preview import remote_only_view
+from tierd.tiering.context import expiry_plan
+from tierd.tiering.context.expiry_plan import find_expired
+from tierd.tiering.retention.preview import ChangedLog, preview_change, preview_stored_change, remote_only_view
+from tierd.tiering.upload.publisher import MetadataPublisher
 
 PART = PartitionId(TOPIC_ID, 0)
 LIMITS = pytest.mark.parametrize("limit", ["retention_ms", "retention_bytes"])
@@ -39,9 +38,9 @@ LIMITS = pytest.mark.parametrize("limit", ["retention_ms", "retention_bytes"])
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    monkeypatch.setattr("tierd.archive.catalog.segment_totals._BLOCK_ROWS", 10)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 10)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 5)
+    monkeypatch.setattr("tierd.reader.catalog.segment_totals._BLOCK_ROWS", 10)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 10)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_HEAD_ENTRIES", 5)
     monkeypatch.setattr("tierd.tiering.retention.manager._STEP_SEGMENTS", 20)
     monkeypatch.setattr("tierd.tiering.retention.remote_deleter._WINDOW_SEGMENTS", 20)
     monkeypatch.setattr("tierd.tiering.retention.remote_deleter.BATCH", 10)
@@ -97,7 +96,7 @@ def test_expiry_of_half_is_linear_and_reads_bounded_pieces(tmp_path, monkeypatch
         assert len(harness.objects()) == 3 * segments // 2
 
     monkeypatch.setattr(
-        "tierd.tiering.metadata.publisher.MetadataPublisher.write_each", lambda _, parts, **__: as_set(parts)
+        "tierd.tiering.upload.publisher.MetadataPublisher.write_each", lambda _, parts, **__: as_set(parts)
     )
     young, old = (count_rows(tmp_path, monkeypatch, segments, expire_half) for segments in (120, 480))
     assert sum(old) <= 4.4 * sum(young)
@@ -254,8 +253,8 @@ def test_plans_from_block_totals_equal_those_from_all_rows(seed):
 @pytest.mark.parametrize("knows_pages", [True, False])
 def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch, knows_pages):
     if knows_pages:
-        monkeypatch.setattr("tierd.tiering.metadata.publisher._PAGED_WRITES", 2)
-    monkeypatch.setattr("tierd.tiering.metadata.head_writer.MAX_PAGE_ENTRIES", 4)
+        monkeypatch.setattr("tierd.tiering.upload.publisher._PAGED_WRITES", 2)
+    monkeypatch.setattr("tierd.tiering.upload.head_writer.MAX_PAGE_ENTRIES", 4)
     run_write, running, counts = MetadataPublisher._run_write, set(), []
 
     async def count_write(publisher, work, part, on_error):

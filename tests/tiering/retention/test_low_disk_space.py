@@ -8,11 +8,10 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
-from tierd.storage.fs.disk_reserve import is_low_on_space
-from tierd.storage.fs.disk_space import DiskSpace
+from tierd.storage.fs.disk_space import DiskSpace, is_low_on_space
 from tierd.storage.view import SegmentView
-from tierd.tiering.admin.status import status_notes
-from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
+from tierd.tiering.retention.emergency_drop import DiskSpaceMonitor
+from tierd.tiering.status import status_notes
 
 LIMIT = 8000
 A, B = Path("/a"), Path("/b")

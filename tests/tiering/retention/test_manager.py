@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.reader.catalog.schema import CopyState
+from tierd.remote.format.heads import read_head
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 def test_evicts_only_segments_that_a_listing_confirms(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity, run_
 from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.storage.retention import RetentionRule, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.retention_policy import local_start_target, log_start_target
+from tierd.tiering.context.expiry_plan import local_start_target, log_start_target
 from tierd.tiering.retention.preview import LOCAL, REMOTE, PreviewRow, RetentionPreview, preview_untiered
-from tiering.core.test_policies import NOW_MS, partitions, ranges, settings, view
+from tiering.context.test_policies import NOW_MS, partitions, ranges, settings, view
 
 
 def rows(found: RetentionPreview, tier: str) -> list[PreviewRow]:

@@ -8,14 +8,14 @@ from pathlib import Path
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.refused_deletes import RefusedDeletes
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.status_queries import RefusedDeletes
 from tierd.remote import crc
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 UNTIL_MS = 1_800_000_000_000
 

@@ -11,7 +11,7 @@ from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.partition_views import PartitionViews
+from tierd.tiering.context.tierer_context import PartitionViews
 
 HOUR_MS = 3_600_000
 

@@ -10,14 +10,14 @@ from kit.fakes.memory_store import MemoryStore
 from kit.fakes.metadata_client import Cluster
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
 from tierd.base.ids import Uuid
+from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.config.source_policy import SourcePolicy
-from tierd.config.summary import explain
+from tierd.config.serving import explain
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.tiering.kafka_metadata.metadata_client import Unreadable
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.mirror_options import MirrorOptions
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.interface.options import MirrorOptions
+from tierd.tiering.snapshots.metadata_client import Unreadable
 
 NAME = "codec-none"
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 from kit.fakes.clock import FakeClock
 from kit.harnesses.long_archive import LongArchive
 from kit.harnesses.watch_tierer import KEYS
-from tierd.archive.catalog import segment_queries
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.schema import from_row
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog import segment_queries
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import from_row
+from tierd.remote.stores.factory import Bucket
 from tierd.tiering.startup import catalog_rebuild
 
 PARTITIONS, SEGMENTS = 10, 70

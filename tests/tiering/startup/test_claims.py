@@ -15,25 +15,24 @@ from kit.fakes.local_tier import FakeLocalTier
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CopyState
 from tierd.remote.errors import EpochTaken, WrongBucket
-from tierd.remote.file.store import FileStore
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.claims import read_newest_claim
-from tierd.remote.metadata.heads import read_head
+from tierd.remote.format.claims import read_archive, read_newest_claim
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.views import ClaimState
 from tierd.remote.object_keys import Keys
-from tierd.remote.status.views import ClaimState
-from tierd.remote.store_factory import Bucket
-from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.remote.stores.factory import Bucket
+from tierd.remote.stores.file.store import FileStore
+from tierd.storage.format.metadata_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.engine.own_tierer import OwnTierer
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.options import COMMIT_WITHIN_MS, OpenRequest, TiererOptions
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.interface.options import COMMIT_WITHIN_MS, OpenRequest, TiererOptions
 
 
 def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -> None:

@@ -7,14 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart
-from tierd.remote.metadata.heads import Head
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim, TopicStart
+from tierd.remote.format.heads import Head
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
-from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, LogBounds
-from tierd.tiering.model.repairs import RepairKind
+from tierd.tiering.interface.repairs import AccessBaseline, GroupBaseline, LogBounds, RepairKind
 from tierd.tiering.startup.comparison import compare, correct_head
 from tierd.tiering.startup.witnesses import (
     NEVER,

@@ -7,12 +7,12 @@ import pytest
 from kit.builders.remote_log import bare_segment
 from kit.fakes.local_tier import view_of
 from kit.golden import golden
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.claims import TopicStart
-from tierd.remote.segment.epoch_start import EpochStart
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.remote.format.claims import TopicStart
+from tierd.remote.format.views import EpochStart
 from tierd.tiering.startup.log_divergence import (
     add_unclaimed,
     find_diverged,

@@ -20,12 +20,12 @@ from kit.builders.paged_partition import (
 from kit.builders.remote_log import FAR
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.unloaded_pages import NotLoaded
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.remote.metadata.heads import HEAD, page_key
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
+from tierd.reader.catalog.unloaded_pages import NotLoaded
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.format.heads import HEAD, page_key
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.epoch_start import EpochStart
 
 
 @asynccontextmanager

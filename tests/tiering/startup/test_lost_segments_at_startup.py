@@ -10,15 +10,14 @@ from kit.builders.remote_log import bare_segment
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, no_report, run_identity
-from tierd.archive.catalog.lost_segments import Fault, FaultKind
-from tierd.archive.catalog.overlap_resolution import OverlapCriteria, select_segments
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import Uuid
+from tierd.reader.catalog.lost_segments import Fault, FaultKind
+from tierd.reader.catalog.overlap_resolution import OverlapCriteria, select_segments
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 Lose = Callable[[TiererHarness, RemoteSegment], None]
 

@@ -12,10 +12,10 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.status.views import ClaimState
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.remote.format import claims
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.views import ClaimState
+from tierd.tiering.interface.command_results import CommandOutcome
 
 NO_DELAY = replace(SETTINGS, tierd_delete_delay_ms=0)
 

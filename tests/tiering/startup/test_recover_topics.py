@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.tiering.startup.bucket_reconciler import recover_topics
 
 

@@ -11,10 +11,10 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.claims import read_newest_claim
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.format.claims import read_newest_claim
+from tierd.remote.format.topic_files import TopicFile, put_topic
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.options import OpenReport
+from tierd.tiering.interface.options import OpenReport
 
 Work = Callable[[Path, MemoryStore, FakeClock, PartitionView], Coroutine[None, None, None]]
 

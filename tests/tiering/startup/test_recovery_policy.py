@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tierd.base.ids import PartitionId
-from tierd.tiering.model.host_state import LogBounds
-from tierd.tiering.model.repairs import RULES, Phase, RepairKind
+from tierd.tiering.interface.repairs import RULES, LogBounds, Phase, RepairKind
 from tierd.tiering.startup.comparison import compare
 from tierd.tiering.startup.witnesses import LocalLog, StoredGroupBackup
 from tiering.startup import test_comparison

@@ -8,12 +8,12 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, run_identity
-from tierd.archive.catalog.catalog import ARCHIVE_ID
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
+from tierd.reader.catalog.catalog import ARCHIVE_ID
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.topic_files import read_topic
+from tierd.remote.format.views import Claim, ClaimState
+from tierd.tiering.fencing.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.run_record import new_run, save_run
 
 TOPIC = TopicState(topic="t", topic_id=Uuid(b"t" * 16), partitions=1, config={}, created_ms=0, adopted=False)

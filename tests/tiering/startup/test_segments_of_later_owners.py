@@ -8,8 +8,8 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.reader.catalog.schema import CopyState
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 async def upload_after_another_run(root, store, clock):

@@ -9,15 +9,15 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.schema import CopyState
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.status.views import ClaimState
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.views import ClaimState
 from tierd.storage.format.file_names import log_file
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.interface.options import OpenRequest
 
 
 def test_interrupted_load_does_not_treat_the_bucket_as_empty(tmp_path: Path) -> None:

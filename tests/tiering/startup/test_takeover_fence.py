@@ -8,8 +8,8 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.remote.metadata import claims
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format import claims
+from tierd.remote.stores.factory import Bucket
 from tierd.watch.bucket_owner_check import require_unclaimed
 
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.topic_changes import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.tiering.startup.topic_merge import merge_topic
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.tiering.startup.comparison import merge_topic
 
 TOPIC = TopicState(topic="t", topic_id=Uuid(b"t" * 16), partitions=1, config={}, created_ms=0, adopted=False)
 MS, BYTES, ROLL, DELAY = "retention.ms", "retention.bytes", "segment.ms", "tierd.delete.delay.ms"

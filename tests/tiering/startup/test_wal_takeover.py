@@ -11,16 +11,16 @@ from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
-from tierd.archive.wal import conversion
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.state_files import WAL_STAGING
 from tierd.config.topic_settings import MIB
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.segment.keyring import NO_KEYS, KeyRing
-from tierd.remote.store_factory import Bucket
+from tierd.reader.wal import conversion
+from tierd.remote.format import claims
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.repairs import RepairKind, select_repairs
+from tierd.tiering.interface.repairs import RepairKind, select_repairs
 
 
 class Crash(Exception):

@@ -14,7 +14,7 @@ from kit.harnesses.own_tierer import KEYS, REMOTE, run_with_tierer
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import RequestRefused
-from tierd.tiering.sweep.listing_windows import iter_windows
+from tierd.tiering.sweep.passes import iter_windows
 
 SEGMENTS = 120
 OFF = REMOTE.model_copy(update={"sweep_interval_ms": 0})
@@ -23,13 +23,13 @@ WEEKLY = REMOTE.model_copy(update={"sweep_interval_ms": 7 * DAY_MS})
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 10)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 5)
-    monkeypatch.setattr("tierd.archive.catalog.segment_totals._BLOCK_ROWS", 10)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 10)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_HEAD_ENTRIES", 5)
+    monkeypatch.setattr("tierd.reader.catalog.segment_totals._BLOCK_ROWS", 10)
     monkeypatch.setattr("tierd.tiering.repair.checker._STARTUP_SEGMENTS", SEGMENTS - 1)
-    for module in ("listing_windows", "sweeper"):
+    for module in ("passes", "sweeper"):
         monkeypatch.setattr(f"tierd.tiering.sweep.{module}.WINDOW_KEYS", 20)
-    for module in ("listings", "full_check"):
+    for module in ("listings", "checker"):
         monkeypatch.setattr(f"tierd.tiering.repair.{module}.WINDOW_SEGMENTS", 8)
         monkeypatch.setattr(f"tierd.tiering.repair.{module}.PAGE_SEGMENTS", 8)
 
@@ -115,7 +115,7 @@ def test_pass_continues_after_a_restart(tmp_path, monkeypatch, remote):
 
 
 def test_daemon_that_never_runs_for_an_hour_still_polls(tmp_path, monkeypatch):
-    monkeypatch.setattr("tierd.tiering.sweep.pass_schedule._MIN_FIRST_POLL_MS", 1)
+    monkeypatch.setattr("tierd.tiering.sweep.passes._MIN_FIRST_POLL_MS", 1)
 
     async def work(harness):
         (part,) = await open_aged(harness, SEGMENTS)
@@ -312,7 +312,7 @@ def test_replaced_page_stays_while_its_successor_is_unreadable(tmp_path):
 
 
 def test_window_keeps_a_key_index_and_a_segment_together(monkeypatch):
-    monkeypatch.setattr("tierd.tiering.sweep.listing_windows.WINDOW_KEYS", 1)
+    monkeypatch.setattr("tierd.tiering.sweep.passes.WINDOW_KEYS", 1)
     stem, index = f"p/t/0/{5:020}-id", f"{KEYS.index_folder}t/"
     groups = [
         [f"{stem}.log", f"{stem}.m/foreign", f"{stem}.rsm-manifest"],

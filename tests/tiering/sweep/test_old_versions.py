@@ -4,7 +4,7 @@ import pytest
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.metadata.purge_record import DAMAGE_MARGIN_MS, PurgeRecord
+from tierd.remote.format.purge_record import DAMAGE_MARGIN_MS, PurgeRecord
 from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series
 from tierd.tiering.sweep import old_versions
 from tierd.tiering.sweep.old_versions import OldVersions, classify_versions

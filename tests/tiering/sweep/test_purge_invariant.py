@@ -4,10 +4,10 @@ import pytest
 
 from kit.builders.versioned_archive import DAY_MS, HEAD_KEY, HOUR_MS, KEYS, VersionedArchive
 from kit.seeds import seeds
-from tierd.remote.as_of.store import AsOfStore
-from tierd.remote.metadata import head_pages, heads, json_document
-from tierd.remote.metadata.heads import HEAD, load_head
-from tierd.tiering.sweep import purge_preparation
+from tierd.remote.format import documents, head_pages, heads
+from tierd.remote.format.heads import HEAD, load_head
+from tierd.remote.stores.as_of.store import AsOfStore
+from tierd.tiering.sweep import old_versions
 
 STEPS = (
     *("append", "append", "append", "expire", "erase", "upload_again", "write_topic", "write_reports"),
@@ -91,7 +91,7 @@ def test_undamaged_bucket_is_purged_to_its_current_objects(seed, monkeypatch):
     with monkeypatch.context() as without_links:  # as release 0.2.0 writes
         without_links.setattr(heads, "start_chain", lambda etag: None)
         without_links.setattr(heads, "extend_chain", lambda link, etag: None)
-        without_links.setattr(json_document, "to_link_metadata", lambda etag: None)
+        without_links.setattr(documents, "to_link_metadata", lambda etag: None)
         archive = VersionedArchive(seed)
         run(archive, 80)
     run(archive, 120)
@@ -125,7 +125,7 @@ def test_kept_versions_do_not_grow_after_a_repair():
 
 
 def test_search_that_another_purge_overtakes_is_discarded(monkeypatch):
-    archive, find_damage = VersionedArchive(), purge_preparation.find_damage
+    archive, find_damage = VersionedArchive(), old_versions.find_damage
     archive.put(HEAD_KEY)
 
     def find_after_another_purge(*arguments):
@@ -136,5 +136,5 @@ def test_search_that_another_purge_overtakes_is_discarded(monkeypatch):
     for _ in range(5):
         archive.append()
         archive.clock.advance(HOUR_MS)
-    monkeypatch.setattr(purge_preparation, "find_damage", find_after_another_purge)
+    monkeypatch.setattr(old_versions, "find_damage", find_after_another_purge)
     assert len(purge_later(archive).damage) == 1

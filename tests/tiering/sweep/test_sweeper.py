@@ -12,19 +12,18 @@ from kit.harnesses.bucket import BucketFixture, in_folder, in_s3
 from kit.harnesses.many_partitions import require_overlap, upload_partitions
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from kit.servers.seaweedfs import SeaweedServer
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote import crc
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.sweep import listing_windows, sweeper
-from tierd.tiering.sweep.orphans import LeftoverKind
-from tierd.tiering.sweep.sweep_result import SweepResult
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.sweep import passes, sweeper
+from tierd.tiering.sweep.orphans import LeftoverKind, SweepResult
 
 LOG, INDEXES, MANIFEST = (kind.value for kind in ObjectKind)
 
@@ -277,15 +276,15 @@ def test_resumed_listing_of_a_real_store_has_each_key_once(tmp_path, where, requ
     store, keys = target.bucket.store, target.bucket.keys
     names = [f"{topic}/{partition}/{name}" for topic in ("t", "t-1", "t.2") for partition in (1, 10) for name in "ab"]
     expected = sorted(_put(store, keys.prefix + name) for name in names)
-    monkeypatch.setattr(listing_windows, "WINDOW_KEYS", 1)
-    windows = [next(listing_windows.iter_windows(store, keys, None))]
+    monkeypatch.setattr(passes, "WINDOW_KEYS", 1)
+    windows = [next(passes.iter_windows(store, keys, None))]
     while (after := windows[-1].resume_after) is not None:
-        windows.append(next(listing_windows.iter_windows(store, keys, after)))
+        windows.append(next(passes.iter_windows(store, keys, after)))
     assert sorted(info.key for window in windows for folder in window.folders for info in folder.objects) == expected
 
 
 def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 2)
 
     async def work(harness: TiererHarness) -> None:
         view = await _copied(harness)
@@ -327,7 +326,7 @@ def test_windows_never_split_a_segment(tmp_path: Path, monkeypatch: pytest.Monke
             for suffix in (LOG, INDEXES, MANIFEST):
                 _put(harness.store, _stem(view, view.closed[2].base) + suffix)
         _advance_a_day(harness)
-        monkeypatch.setattr(listing_windows, "WINDOW_KEYS", 1)
+        monkeypatch.setattr(passes, "WINDOW_KEYS", 1)
         result = await _sweep(harness)
         assert (result.found, result.gone, result.unexplained) == (4, 2, 2)
 

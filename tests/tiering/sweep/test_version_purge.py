@@ -10,16 +10,16 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.bucket import in_s3
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import SystemClock
+from tierd.config.bucket import S3
 from tierd.config.model import RemoteSettings
-from tierd.config.s3 import S3
+from tierd.reader.catalog.schema import CopyState
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata import head_pages, purge_record
-from tierd.remote.metadata.heads import read_head
-from tierd.remote.store_factory import open_store
+from tierd.remote.format import head_pages, purge_record
+from tierd.remote.format.heads import read_head
+from tierd.remote.stores.factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.tiering.sweep.orphans import AgeGuard
 
 pytestmark = pytest.mark.s3

@@ -6,9 +6,9 @@ from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.stored_wal import with_wal
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.remote.errors import AccessRefused
-from tierd.tiering.admin.status import status_notes
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.sweep.wal_versions import load_wal_purge, store_wal_purge
+from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.tiering.status import status_notes
+from tierd.tiering.sweep.old_versions import load_wal_purge, store_wal_purge
 from tierd.tiering.wal.release_policy import GRACE_MS
 
 

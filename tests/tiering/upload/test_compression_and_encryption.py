@@ -14,24 +14,23 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
 from kit.golden import golden
 from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import find_faults
-from tierd.archive.catalog.segment_loader import list_segments, load_row, to_head_entry
-from tierd.archive.listing.known_segments import list_objects
 from tierd.base.errors import CorruptFile
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import KIB, MIB
+from tierd.reader.catalog.lost_segments import find_faults
+from tierd.reader.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.reader.listing.folders import list_objects
 from tierd.remote.crc import crc32c
-from tierd.remote.segment.keyring import KeyRing
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.segment.user_metadata import from_metadata
+from tierd.remote.format.segment.keyring import KeyRing
+from tierd.remote.format.segment.manifest import from_metadata, parse_manifest
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
-from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.indexes import IndexEntry, encode_index
 from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.remote_reads.options import ReaderOptions
-from tierd.tiering.remote_reads.remote_reader import RemoteReader
+from tierd.tiering.fetch.extents import ReaderOptions
+from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.upload.log_object import is_worth_compressing
 from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
 

@@ -8,7 +8,7 @@ import pytest
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity, run_with_tierer
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 def _bytes_after(view: PartitionView, number: int) -> int:

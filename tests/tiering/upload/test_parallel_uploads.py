@@ -11,21 +11,20 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import REMOTE, TiererHarness, run_identity, run_with_tierer
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import KIB, MIB
+from tierd.reader.catalog.schema import CopyState
 from tierd.remote.transfer.priority import Priority, current_priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.tiering.upload import scheduler
-from tierd.tiering.upload.multipart import even_part_bytes
-from tierd.tiering.upload.upload_window import SLOW_REQUEST_MS, UploadWindow
+from tierd.tiering.upload.log_object import SLOW_REQUEST_MS, UploadWindow, even_part_bytes
 
 WAIT_S = 30
 MANIFEST = ".rsm-manifest"

@@ -13,11 +13,11 @@ from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.indexes import parse_txn_index
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import parse_snapshot
-from tierd.storage.format.txn_index import parse_txn_index
-from tierd.tiering.upload import log_boundaries
-from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload import batch_validator
+from tierd.tiering.upload.batch_validator import open_log
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 
 RECORDED = golden("kafka") / "clean" / "txn-0"
@@ -101,7 +101,7 @@ def test_epoch_starts_are_found_without_reading_every_batch(tmp_path, monkeypatc
     if index != "missing":
         (tmp_path / file_names.index_file(0)).write_bytes(entries + bytes(8000 * (index == "preallocated")))
     with open_log(tmp_path, 0) as file:
-        monkeypatch.setattr(log_boundaries, "parse_header", parse := Mock(wraps=log_boundaries.parse_header))
+        monkeypatch.setattr(batch_validator, "parse_header", parse := Mock(wraps=batch_validator.parse_header))
         starts = [(header.leader_epoch, header.base_offset) for header in file.iter_epoch_starts()]
         assert starts == [(0, 0), (1, 900), (3, 901), (4, 2401), (7, 2403)]
         assert index in ("missing", "shifted") or parse.call_count < 300

@@ -17,21 +17,20 @@ from kit.fakes.local_tier import view_of
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden, partitions
 from kit.harnesses import compaction
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload as settle
-from tierd.archive.catalog.refused_deletes import RefusedDeletes
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.segments.open_transactions import read_producers
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import TopicSettings
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.segment_loader import resolve_interrupted_upload as settle
+from tierd.reader.catalog.status_queries import RefusedDeletes
+from tierd.reader.segments.transactions import read_producers
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
+from tierd.remote.format.segment.manifest import parse_manifest, split_indexes
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.index_bundle import split_indexes
-from tierd.remote.segment.manifest import parse_manifest
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import CONTROL, CRC_START, HEADER_BYTES, TRANSACTIONAL
@@ -41,10 +40,10 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
-from tierd.tiering.upload.producer_snapshots import snapshot_at
+from tierd.tiering.upload.index_files import snapshot_at
+from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
-from tierd.tiering.upload.upload_window import UploadWindow
 
 SETTINGS = TopicSettings(index_interval_bytes=512)
 OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))

@@ -4,7 +4,7 @@ from kit.fakes.clock import FakeClock
 from tierd.config.model import RemoteSettings
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.tiering.upload.upload_window import UploadWindow
+from tierd.tiering.upload.log_object import UploadWindow
 
 
 def test_few_parts_are_prepared_while_a_consumer_reads():

@@ -9,13 +9,13 @@ from kit.harnesses.own_tierer import KEYS, SETTINGS
 from kit.harnesses.stored_wal import with_wal
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.as_of.store import AsOfStore
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import BucketFull, HistoryUnavailable, NotFound
-from tierd.remote.metadata.claims import put_claim
-from tierd.remote.segment.manifest import ManifestEncryption
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.claims import put_claim
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.segment.manifest import ManifestEncryption
 from tierd.remote.store import DeleteOutcome
+from tierd.remote.stores.as_of.store import AsOfStore
 from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS, needs_row
 
 

@@ -1,8 +1,8 @@
 import pytest
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.wal.cut import Cut, PartitionUpdate
-from tierd.tiering.wal.state_table import StateTable
+from tierd.remote.format.wal.tables import Cut, PartitionUpdate
+from tierd.tiering.wal.object_uploader import StateTable
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 

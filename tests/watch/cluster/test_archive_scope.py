@@ -11,8 +11,8 @@ from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverifie
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.heads import update_head
-from tierd.remote.metadata.watch_scope import update_watch_scope
+from tierd.remote.format.heads import update_head
+from tierd.remote.format.topic_files import update_watch_scope
 
 SECOND = TopicPartition("orders", 1)
 LATE = TopicPartition("late", 0)

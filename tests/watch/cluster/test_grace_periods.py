@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kit.harnesses.watched_replica import WatchedReplica
-from tierd.base.grace_period import GRACE_MS
+from tierd.base.retry import GRACE_MS
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import ClaimLost
 

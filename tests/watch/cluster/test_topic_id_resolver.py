@@ -11,7 +11,7 @@ from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.topic_ids import read_topic_ids
+from tierd.remote.format.topic_files import read_topic_ids
 from tierd.watch.cluster.topic_id_resolver import FOLLOWER_WAIT_MS
 
 pytestmark = pytest.mark.on_disk

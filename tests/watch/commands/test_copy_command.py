@@ -6,9 +6,9 @@ import threading
 import pytest
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
-from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
-from tierd.remote.status.views import WaitReason
-from tierd.tiering.model.command_results import SKEW_WAIT_MS, CommandOutcome
+from tierd.remote.format.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.remote.format.views import WaitReason
+from tierd.tiering.interface.command_results import SKEW_WAIT_MS, CommandOutcome
 from tierd.watch.commands.copy_command import WatchCopy
 from tierd.watch.leader.due_uploads import UploadViewBuilder
 from tierd.watch.leader.leadership import LeadershipManager
@@ -17,7 +17,7 @@ from tierd.watch.leader.leadership import LeadershipManager
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr("tierd.watch.commands.copy_command._STABLE_PAUSE_S", 0)
-    monkeypatch.setattr("tierd.tiering.kafka_metadata.metadata_archiver.SKEW_WAIT_MS", 0)
+    monkeypatch.setattr("tierd.tiering.snapshots.metadata_archiver.SKEW_WAIT_MS", 0)
     monkeypatch.setattr("tierd.watch.pipeline._CATCH_UP_PAUSE_S", 0)
 
 
@@ -124,7 +124,7 @@ async def test_copy_with_roll_leaves_a_recovery_point_that_allows_for_clock_skew
     watched.report_ends()
     written_ms = watched.clock.now_ms()
     with monkeypatch.context() as patch:
-        patch.setattr("tierd.tiering.kafka_metadata.metadata_archiver.SKEW_WAIT_MS", SKEW_WAIT_MS)
+        patch.setattr("tierd.tiering.snapshots.metadata_archiver.SKEW_WAIT_MS", SKEW_WAIT_MS)
         patch.setattr(asyncio, "sleep", sleep)
         await watched.copy(roll=True)
     assert await watched.recovery_point_ms() - MAX_CLOCK_SKEW_MS > written_ms

@@ -13,10 +13,10 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, create_fleet, fail_uploads, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.heads import HEAD
-from tierd.tiering.model.erasure import ErasedPartition, EraseTarget, Erasure
+from tierd.base.retry import GRACE_MS
+from tierd.remote.format.heads import HEAD
+from tierd.tiering.erase.plan import ErasedPartition, EraseTarget, Erasure
 
 
 async def populate(watched):

@@ -14,8 +14,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.daemon.offline.retention_preview import preview_bucket
-from tierd.watch.commands.retention_preview import preview_cluster
+from tierd.daemon.offline.retention import preview_bucket
+from tierd.watch.commands.copy_command import preview_cluster
 
 NAME = TopicPartition("orders", 0)
 

@@ -21,11 +21,11 @@ from kit.harnesses.truncation import (
 from kit.harnesses.watch_erasure import apply_observed, create_eraser, erase, get_head, record, search
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, fail_uploads, with_watched_replica
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.grace_period import GRACE_MS
-from tierd.remote.metadata.heads import HEAD
+from tierd.base.retry import GRACE_MS
+from tierd.remote.format.heads import HEAD
 from tierd.storage.format import file_names
-from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.erasure import EraseTarget
+from tierd.tiering.erase.plan import EraseTarget
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 async def erase_and_truncate(watched):

@@ -14,21 +14,20 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
-from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.metadata.archive_id import ARCHIVE, read_archive
-from tierd.remote.metadata.claims import CLAIM, ClaimHolder, OwnerClaim, TopicStart
-from tierd.remote.metadata.heads import HEAD, Head, read_head
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.remote.metadata.topic_ids import TopicHistory, TopicIdFile
+from tierd.reader.catalog.catalog import Catalog
+from tierd.remote.format.claims import ARCHIVE, CLAIM, ClaimHolder, OwnerClaim, TopicStart, read_archive
+from tierd.remote.format.heads import HEAD, Head, read_head
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.remote.format.topic_files import TopicHistory, TopicIdFile
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.core.upload_pause import Pause
-from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted
+from tierd.tiering.context.bucket_usage import Pause
+from tierd.watch.cluster.cluster_client import TopicLookup, is_deleted
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
 
 NAME = TopicPartition("orders", 0)
@@ -266,7 +265,7 @@ def test_replaced_head_pages_are_deleted(tmp_path: Path, monkeypatch: pytest.Mon
         pages = list(archive.store.list(KEYS.pages_folder("orders", archive.part.topic_id, 0)))
         assert (archive.state, len(pages)) == (DELETED, 1)
 
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 1)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", 1)
     run(tmp_path, test)
 
 

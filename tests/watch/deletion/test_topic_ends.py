@@ -14,14 +14,14 @@ from kit.harnesses.truncation import archive, list_open_notices, restart_with_em
 from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
-from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.metadata.heads import update_head
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.remote.status.failures import Failure, Operation
-from tierd.watch.cluster.deletion_evidence import TopicLookup
-from tierd.watch.commands.vouch_command import vouch_for_pins
+from tierd.reader.inventory.recovery_time import find_recorded_end_ms
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.heads import update_head
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
+from tierd.watch.cluster.cluster_client import TopicLookup
+from tierd.watch.commands.copy_command import vouch_for_pins
 from tierd.watch.deletion.topic_ends import TopicEnds
 from tierd.watch.model.replicas import Placement
 from tierd.watch.repair.gap_filler import GapFiller
@@ -483,7 +483,7 @@ async def test_ends_and_last_records_of_long_partitions_are_stored_one_partition
         return recorded
 
     with (
-        patch("tierd.archive.catalog.segment_memory._SEGMENT_BYTES", 1 << 30),
+        patch("tierd.reader.catalog.segment_scans._SEGMENT_BYTES", 1 << 30),
         patch.object(TopicEnds, "_record_final_log", record(TopicEnds._record_final_log)),
         patch.object(GapFiller, "fill", record(GapFiller.fill)),
     ):

@@ -10,11 +10,11 @@ import zstandard
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
 from kit.seeds import seeds
-from tierd.archive.segments.open_transactions import read_producers
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import HOUR_MS
-from tierd.remote.status.views import Claim, ClaimState, WaitReason
+from tierd.reader.segments.transactions import read_producers
+from tierd.remote.format.views import Claim, ClaimState, WaitReason
 from tierd.storage.format.snapshot_file import open_transactions
 
 

@@ -10,9 +10,8 @@ from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.metadata.expiry import Expiry
-from tierd.remote.metadata.heads import HEAD, read_head
-from tierd.tiering.model.erasure import EraseTarget
+from tierd.remote.format.heads import HEAD, Expiry, read_head
+from tierd.tiering.erase.plan import EraseTarget
 from tierd.watch.commands.eraser import WatchEraser
 
 NAME = TopicPartition("orders", 0)

@@ -21,21 +21,20 @@ from kit.harnesses.truncation import (
 )
 from kit.harnesses.watch_findings import expire, lead, write
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, fail_uploads, with_watched_replica
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.open_notices import OpenNotices, load_open_notices
-from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.query.records.selection import Selection
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.open_notices import OpenNotices, load_open_notices
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced, is_displaced_from
-from tierd.remote.metadata.heads import HEAD, update_head, with_erased_to
-from tierd.remote.metadata.topic_histories import hash_id
+from tierd.remote.format.heads import HEAD, update_head, with_erased_to
+from tierd.remote.format.topic_files import displaced_name, displaced_prefix, hash_id, is_displaced, is_displaced_from
+from tierd.tiering.erase.plan import EraseTarget
 from tierd.tiering.erase.topic_objects import find_displaced_topics
-from tierd.tiering.model.erasure import EraseTarget
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
-from tierd.watch.leader import displaced_copies, segment_copy
-from tierd.watch.model import upload_batches
+from tierd.watch.leader import displaced_records
+from tierd.watch.model import head_coverage
 
 
 def list_logs(watched, prefix):
@@ -222,7 +221,7 @@ async def test_election_that_displaces_nothing_archived_raises_no_alarm(watched)
 
 @pytest.mark.slow
 def test_copy_survives_a_crash_with_a_lost_state_directory_at_each_write(tmp_path, monkeypatch):
-    monkeypatch.setattr(upload_batches, "_MAX_SEGMENTS", 1)
+    monkeypatch.setattr(head_coverage, "_MAX_SEGMENTS", 1)
 
     async def crash_at(step):
         watched, writes = WatchedReplica(tmp_path / str(step)), count()
@@ -273,8 +272,8 @@ async def test_copy_is_completed_after_kafka_has_deleted_the_start_of_the_new_lo
 
 @with_watched_replica()
 async def test_large_archive_is_copied_in_parts_while_status_explains_the_wait(watched, monkeypatch):
-    monkeypatch.setattr(displaced_copies, "_MAX_AWAITED_BYTES", 0)
-    monkeypatch.setattr(segment_copy, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(displaced_records, "_MAX_AWAITED_BYTES", 0)
+    monkeypatch.setattr(displaced_records, "PART_BYTES", 5 << 20)
     await archive(watched, 2, value=b"." * (3 << 20))
     before, _ = read_topics(watched)
     copies = []

@@ -9,14 +9,14 @@ from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.segment_loader import to_head_entry
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.heads import Head, update_head
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.heads import Head, update_head
+from tierd.remote.format.views import EpochStart
+from tierd.remote.stores.factory import Bucket
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
 
 NAME = TopicPartition("orders", 0)

@@ -13,17 +13,17 @@ from kit.builders.paged_partition import record_requests
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.heads import HEAD, Gap, Head, page_key, read_head
-from tierd.tiering.metadata.replaced_pages import REPLACED_PAGE_DELAY_MS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.segment_loader import to_head_entry
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.partition_scanner import ScanDepth
+from tierd.remote.format.heads import HEAD, Gap, Head, page_key, read_head
 from tierd.tiering.retention.remote_deleter import delete_segments
+from tierd.tiering.upload.head_writer import REPLACED_PAGE_DELAY_MS
 from tierd.watch.leader import leadership
 
 NAME = TopicPartition("orders", 0)
@@ -111,8 +111,8 @@ async def restart(root: Path, long: LongPartition):
 
 @pytest.fixture(autouse=True)
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", PAGE_ENTRIES)
-    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 2)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_PAGE_ENTRIES", PAGE_ENTRIES)
+    monkeypatch.setattr("tierd.remote.format.head_pages.MAX_HEAD_ENTRIES", 2)
 
 
 def test_last_page_is_extended_and_its_old_versions_are_deleted_after_a_delay(tmp_path: Path, monkeypatch) -> None:

@@ -9,8 +9,8 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.remote.format.heads import read_head
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.watch.commands.copy_command import WatchCopy
 
 NAME = TopicPartition("orders", 0)

@@ -9,9 +9,9 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote import object_limits
-from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.remote import object_keys
+from tierd.remote.format.heads import read_head
+from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.watch import pipeline
 from tierd.watch.commands.copy_command import WatchCopy
 
@@ -19,7 +19,7 @@ IDS = {topic: Uuid(hashlib.sha256(topic.encode()).digest()[:16]) for topic in ("
 
 
 def test_other_topics_are_archived_and_the_object_is_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(object_limits, "MAX_DOCUMENT_BYTES", 10_000)
+    monkeypatch.setattr(object_keys, "MAX_DOCUMENT_BYTES", 10_000)
     monkeypatch.setattr(pipeline, "_CATCH_UP_PAUSE_S", 0)
     store, cluster = MemoryStore(SystemClock()), FakeClusterClient()
     huge = [KEYS.head("bad", IDS["bad"], 0), KEYS.topic_file("bad", IDS["bad"]), KEYS.node(2)]

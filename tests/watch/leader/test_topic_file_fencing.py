@@ -7,8 +7,8 @@ import pytest
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import with_watched_replica
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.heads import HEAD, read_head
-from tierd.remote.metadata.topic_files import put_topic, read_topic
+from tierd.remote.format.heads import HEAD, read_head
+from tierd.remote.format.topic_files import put_topic, read_topic
 
 HIGHER_EPOCH = 7
 

@@ -10,8 +10,7 @@ import pytest
 from kit.harnesses.truncation import archive, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
-from tierd.remote.metadata.kafka_snapshots import put_snapshot
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics, put_snapshot
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from kit.harnesses.inventory import summarize
-from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.reader.catalog.segment_loader import rows_from_head
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Gap, Head
+from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.epoch_start import EpochStart
 from tierd.watch.model.head_coverage import (
     divergence_start,
     find_reused_start,

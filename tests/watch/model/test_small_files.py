@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tierd.watch.model.small_files import read_small_file
+from tierd.watch.model.replicas import read_small_file
 
 
 @pytest.mark.parametrize("size_bytes", [0, 10, 16_384, 100_000])

@@ -14,7 +14,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.log_dirs.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.watch.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 from tierd.watch.partition_updates import describe_replica
 from tierd.watch.pins.pin_directory import DescriptorHolder, HardLinkHolder

@@ -6,12 +6,12 @@ from kit.builders.plugin_bucket import PartitionBuilder
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_loader import list_segments, load_row
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.segment_loader import list_segments, load_row
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.watch.pins.diverged_segments import download_valid_prefix
+from tierd.watch.pins.pinned_epochs import download_valid_prefix
 
 
 def test_prefix_of_a_remote_segment_is_downloaded(tmp_path: Path) -> None:

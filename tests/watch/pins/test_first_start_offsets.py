@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet
-from tierd.remote.metadata.node_reports import read_node
+from tierd.remote.format.node_reports import read_node
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 
 

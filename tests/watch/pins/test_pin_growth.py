@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tierd.watch.model.pin_space import PinSpace
-from tierd.watch.pins.pin_growth import ObservedPin, PinGrowth, forecast_space
+from tierd.watch.model.replicas import PinSpace
+from tierd.watch.pins.pin_space import ObservedPin, PinGrowth, forecast_space
 
 STEP_MS, MINUTE_MS, HOUR_MS = 10_000, 60_000, 3_600_000
 SEGMENT = 1_000

@@ -6,7 +6,7 @@ from pathlib import Path
 from kit.builders.watched_log_dir import WatchedLogDir
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.watch.model.replicas import EndOffsets
-from tierd.watch.pins.pin_turns import PinTurns
+from tierd.watch.pins.replica_pinner import PinTurns
 
 
 def test_turn_is_held_for_links_and_free_during_fsyncs(tmp_path: Path) -> None:

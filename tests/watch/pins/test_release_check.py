@@ -8,9 +8,9 @@ import pytest
 
 from kit.harnesses.verify import flip, replaced
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, with_watched_replica
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.metadata.heads import HEAD
+from tierd.reader.catalog.schema import CopyState
+from tierd.remote.format.heads import HEAD
 from tierd.storage.format import file_names
 
 DAMAGE = {

@@ -5,7 +5,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.format.heads import Gap, Head
 from tierd.watch.pins.pin_store import StrandedRecords
 from tierd.watch.pins.stranded_pins import StrandedPins
 

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, stable_to
-from tierd.base.errors import StartRefused, TierdError
-from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.errors import Exit, StartRefused, TierdError, exit_code_for
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
+from tierd.watch.pins.pin_manager import WatchedLogDirs
 
 
 def disk(root: Path, cluster: str = "c") -> WatchedLogDir:

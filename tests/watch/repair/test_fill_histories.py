@@ -9,10 +9,10 @@ from kit.harnesses.truncation import lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
-from tierd.remote.metadata.node_reports import put_node
+from tierd.remote.format.node_reports import put_node
 from tierd.storage.format.batch import iter_batches
-from tierd.watch.commands.vouch_command import vouch_for_pins
-from tierd.watch.reports.held_ranges import list_held_ranges
+from tierd.watch.commands.copy_command import vouch_for_pins
+from tierd.watch.reports.node_reporter import list_held_ranges
 
 pytestmark = pytest.mark.slow
 

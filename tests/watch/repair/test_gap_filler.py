@@ -11,8 +11,8 @@ from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
-from tierd.remote.metadata.heads import update_head
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
+from tierd.remote.format.heads import update_head
 
 NAME = TopicPartition("orders", 0)
 

@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kit.harnesses.truncation import archive, read_topics, restart_with_empty_log, values, verify_deep
 from kit.harnesses.watched_replica import with_watched_replica
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.segment.keyring import KeyRing
-from tierd.tiering.model.command_results import CommandOutcome
+from tierd.remote.format.segment.keyring import KeyRing
+from tierd.tiering.interface.command_results import CommandOutcome
 
 
 @cache

@@ -10,8 +10,8 @@ from kit.harnesses.watch_findings import lead, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
 from tierd.base.errors import TierdError
-from tierd.remote.metadata.heads import read_head
-from tierd.watch.commands.vouch_command import vouch_for_pins
+from tierd.remote.format.heads import read_head
+from tierd.watch.commands.copy_command import vouch_for_pins
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.metadata.heads import HEAD, read_head
+from tierd.remote.format.heads import HEAD, read_head
 
 _FIRST = f"orders.{Uuid(b'a' * 16)}"
 

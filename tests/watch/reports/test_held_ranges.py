@@ -10,12 +10,12 @@ import pytest
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
-from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.node_reports import STALE_AFTER_MS, put_node
-from tierd.remote.status.gap_holders import HoldState
-from tierd.watch.reports import held_ranges
+from tierd.reader.inventory.bucket_inventory import HolderIndex
+from tierd.remote.format.node_reports import STALE_AFTER_MS, put_node
+from tierd.remote.format.views import HoldState
+from tierd.watch.reports import node_reporter
 
 NAME = TopicPartition("orders", 0)
 
@@ -51,7 +51,7 @@ def test_gap_names_the_node_that_holds_it_until_it_is_filled(tmp_path: Path, mon
             later = HolderIndex([report], report.written_ms + STALE_AFTER_MS + 1)
             assert later.find(part, 4, 10) == (replace(found, stale=True),)
             with monkeypatch.context() as patch:
-                patch.setattr(held_ranges, "MAX_HELD_RANGES", 0)
+                patch.setattr(node_reporter, "MAX_HELD_RANGES", 0)
                 truncated = HolderIndex([holder.tierer.reporter.build_report()], report.written_ms)
             assert [item.state for item in truncated.find(part, 4, 10)] == [HoldState.UNLISTED]
 

@@ -5,8 +5,8 @@ import os
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import HOUR_MS
-from tierd.remote.metadata.node_reports import read_node
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.format.node_reports import read_node
+from tierd.remote.format.topic_files import read_topic
 
 
 @with_watched_replica()

@@ -21,11 +21,11 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.daemon.tierer.admin_handlers import explain_partition
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.status.failures import Operation
+from tierd.remote.format.failures import Operation
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tierer.admin_handlers import explain_partition
-from tierd.tiering.admin.fleet import build_fleet_rows
+from tierd.tiering.snapshots.fleet import build_fleet_rows
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
 ORDERS = TopicPartition("orders", 0)

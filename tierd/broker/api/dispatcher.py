@@ -5,25 +5,25 @@ a few run at once, because a decoded request takes many times the memory of its 
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from kio.static.protocol import RequestPayload, ResponsePayload
 
-from tierd.broker.api.api_versions import api_versions
-from tierd.broker.api.large_response_limiter import LARGE_RESPONSE_ROWS, LargeResponseLimiter
-from tierd.broker.common.counters import Counters
+from tierd.base.ids import Uuid
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.common.handler_types import ControlHandler
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
-from tierd.broker.produce.handler import ProduceHandler
-from tierd.wire.api_versions import ApiKey, is_served
-from tierd.wire.errors import BadFrame, ErrorCode
-from tierd.wire.fetch import FetchRequest, decode_fetch
-from tierd.wire.generic_codec import decode_control, encode_control, make_response
-from tierd.wire.header import RequestHeader, parse_request_header
-from tierd.wire.produce_fast_path import ProduceTemplateCache
+from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.produce import ProduceHandler
+from tierd.protocol.codes import API, ApiKey, BadFrame, ErrorCode, is_served
+from tierd.protocol.fetch import FetchRequest, decode_fetch
+from tierd.protocol.generic_codec import decode_control, encode_control, make_response
+from tierd.protocol.primitives import RequestHeader, parse_request_header
+from tierd.protocol.produce import ProduceTemplateCache
 
 LARGE_REQUEST_BYTES = 16 * 1024
 """Larger requests are decoded in a thread."""
@@ -154,3 +154,94 @@ def _encode(header: RequestHeader, response: Mapping[str, object] | ResponsePayl
     if isinstance(response, Mapping):
         response = make_response(header.api_key, header.version, **response)
     return encode_control(header.correlation_id, header.version, response)
+
+
+# --- The ApiVersions response: supported API versions and features.
+TRANSACTION_VERSION: Final = 2
+"""KIP-890: every commit or abort bumps the producer epoch, and Produce adds partitions to the transaction. Clients use
+it only if it is finalized; older clients keep using the previous protocol."""
+GROUP_VERSION: Final = 1
+"""KIP-848: the consumer group protocol."""
+FEATURES: Final = {"group.version": GROUP_VERSION, "transaction.version": TRANSACTION_VERSION}
+_FEATURES_EPOCH: Final = 2
+"""Increase this whenever the features change: clients use the highest epoch."""
+_ZERO_MINIMUM_FROM: Final = 4
+"""Clients of older ApiVersions versions reject a feature with minimum version 0, so Kafka omits it for them."""
+
+
+def api_versions(version: int, error: ErrorCode = ErrorCode.NONE) -> dict[str, object]:
+    """Return the fields of the ApiVersions response: the supported API versions and features.
+
+    Only the features in `FEATURES` are advertised; for everything else, clients rely on the API versions.
+    """
+    supported = [{"name": name, "min_version": 0, "max_version": level} for name, level in FEATURES.items()]
+    return {
+        "error_code": error,
+        "api_keys": [
+            {"api_key": int(key), "min_version": versions.first, "max_version": versions.last}
+            for key, versions in API.items()
+        ],
+        "supported_features": supported if version >= _ZERO_MINIMUM_FROM else [],
+        "finalized_features_epoch": _FEATURES_EPOCH,
+        "finalized_features": [
+            {"name": name, "max_version_level": level, "min_version_level": level} for name, level in FEATURES.items()
+        ],
+    }
+
+
+# --- Limits how many large responses of each API are built at once.
+# Each one takes event loop time and many MiB until it is encoded. Hundreds at once would starve other requests for
+# seconds, even though each yields regularly.
+LARGE_RESPONSE_ROWS: Final = 200
+"""A response with more rows than this, including nested rows, is large."""
+_MAX_CONCURRENT: Final = 2
+_MAX_TOPICS_COUNTED: Final = 20
+_ALWAYS_LIMITED: Final[frozenset[int]] = frozenset(
+    {
+        ApiKey.LIST_GROUPS,
+        ApiKey.DESCRIBE_GROUPS,
+        ApiKey.CONSUMER_GROUP_DESCRIBE,
+        ApiKey.LIST_TRANSACTIONS,
+        ApiKey.DESCRIBE_PRODUCERS,
+        ApiKey.DESCRIBE_CONFIGS,
+        ApiKey.LIST_CONFIG_RESOURCES,
+        ApiKey.DESCRIBE_TOPIC_PARTITIONS,
+        ApiKey.DESCRIBE_LOG_DIRS,
+        ApiKey.DESCRIBE_ACLS,
+        ApiKey.DESCRIBE_CLIENT_QUOTAS,
+        ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
+    }
+)
+"""Occasional requests from admin tools. They only list state, and wait for nothing except its initial load."""
+_METADATA: Final = int(ApiKey.METADATA)
+
+
+class LargeResponseLimiter:
+    """Limits how many large responses are built at once, with one semaphore per API. Event loop thread only."""
+
+    def __init__(self, partitions: PartitionManager) -> None:
+        self._partitions = partitions
+        self._semaphores: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(_MAX_CONCURRENT))
+
+    def semaphore_for(self, header: RequestHeader, request: Any) -> asyncio.Semaphore | None:
+        """Return the semaphore to hold until the response is encoded, or None if the request is not limited.
+
+        Clients request metadata for a few topics all the time, so Metadata is limited only for many partitions.
+        """
+        key = header.api_key
+        is_large = key == _METADATA and self._estimate_rows(header, request.topics) > LARGE_RESPONSE_ROWS
+        return self._semaphores[key] if is_large or key in _ALWAYS_LIMITED else None
+
+    def _estimate_rows(self, header: RequestHeader, topics: Any) -> int:
+        if topics is None or (not topics and header.version == 0):
+            return sum([topic.row.partitions for topic in self._partitions.topics()])
+        if len(topics) > _MAX_TOPICS_COUNTED:
+            return LARGE_RESPONSE_ROWS + 1
+        found = [self._find_topic(row) for row in topics]
+        return sum([topic.row.partitions for topic in found if topic is not None])
+
+    def _find_topic(self, row: Any) -> Topic | None:
+        topic_id = getattr(row, "topic_id", None)
+        if row.name is None and topic_id is not None:
+            return self._partitions.topic_by_id(Uuid(topic_id.bytes))
+        return self._partitions.topic(row.name or "")

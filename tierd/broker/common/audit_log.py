@@ -18,11 +18,9 @@ from tierd.base.clock import Clock
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import Session
 from tierd.broker.common.tasks import BackgroundTasks
-from tierd.storage.fs.file_modes import choose_file_mode
-from tierd.wire.acl_codes import Operation
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation
+from tierd.protocol.primitives import RequestHeader
+from tierd.storage.fs.posix_disk import choose_file_mode
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from kio.static.protocol import ResponsePayload
 
-from tierd.wire.header import RequestHeader
+from tierd.protocol.primitives import RequestHeader
 
 ControlHandler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object] | ResponsePayload]]
 """Takes a decoded request. Returns a response of the same version, or the plain field values for `make_response`."""

@@ -1,20 +1,24 @@
-"""The broker's interfaces to its child processes. `tierd.daemon` supplies the implementations.
+"""The broker's interfaces to its child processes, its coordinators and the write-ahead log."""
 
-The tierer accesses the bucket. The workers compact logs and validate large batches.
-"""
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, Protocol
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
-from typing import Protocol
-
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.setting_revisions import RevisedConfig
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
-from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, PartitionUpdate
+from tierd.config.topic_changes import RevisedConfig
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.primitives import RequestHeader
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, OfflineEnd, PartitionUpdate, WalSection
+from tierd.remote.object_keys import WalPosition
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.log.record_validation import RecordChecks, ValidationResult
+from tierd.storage.log.batch_validation import RecordChecks, ValidationResult
 from tierd.storage.view import ComparedSegment, LogSeed, LogSlice, PartitionView, TimestampOffset
 
 
+# --- The broker's interfaces to its child processes. `tierd.daemon` supplies the implementations.
+# The tierer accesses the bucket. The workers compact logs and validate large batches.
 class Worker(Protocol):
     """The worker process that compacts logs. Event loop thread only."""
 
@@ -146,3 +150,118 @@ class RemoteTier(Protocol):
 def is_fenced(tier: RemoteTier | None) -> bool:
     """Return whether another instance has claimed the bucket."""
     return tier is not None and tier.claim.state is ClaimState.LOST
+
+
+# --- How other parts of the broker take part in the cuts of the write-ahead log. Event loop thread only.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CutDemands:
+    sections: Sequence[WalSection] = ()
+    encode_sections: Callable[[], Sequence[WalSection]] | None = None
+    """Returns further sections. It runs in a thread, after the cut."""
+    needs_claim_check: bool = False
+    """See `Cut.needs_claim_check`."""
+    required_ends: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The offsets below these are never left out as a backlog."""
+    incomplete: Set[PartitionId] = frozenset()
+    """See `Cut.incomplete`."""
+    offline: Sequence[OfflineEnd] = ()
+    """See `Cut.offline`."""
+    catching_up: Set[PartitionId] = frozenset()
+    """The partitions of a mirror that are far behind the source. Their new batches count as a backlog."""
+
+    def merge(self, other: CutDemands) -> CutDemands:
+        """Return the demands of both, without the sections."""
+        ends = {part: max(end, self.required_ends.get(part, 0)) for part, end in other.required_ends.items()}
+        return CutDemands(
+            needs_claim_check=self.needs_claim_check or other.needs_claim_check,
+            required_ends={**self.required_ends, **ends},
+            incomplete=self.incomplete | other.incomplete,
+            offline=(*self.offline, *other.offline),
+            catching_up=self.catching_up | other.catching_up,
+        )
+
+
+class CutListener:
+    """One cut is in progress at a time. After a failure, the next one follows without `on_confirmed`."""
+
+    async def prepare_cut(self) -> None:
+        """Delay the next cut. A TierdError or OSError makes it fail."""
+
+    def on_cut(self, *, is_full: bool) -> CutDemands:
+        """Return what this listener demands of a cut.
+
+        It is called in the step of the event loop that reads the log ends. See `Cut.is_full`.
+        """
+        return CutDemands()
+
+    def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: WalPosition | None) -> None:
+        """The last cut is in the bucket, below each partition's *logged_end*. Without a change, *position* is None."""
+
+
+# --- Types and broker interfaces shared by the coordinators and by the API handlers that build on them.
+NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metadata": ""}
+
+Fields = dict[str, object]
+"""The fields of a response, for `wire.control.make_response`."""
+Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
+
+
+class ApiError(TierdError):
+    """A request was rejected. *code* is returned to the client."""
+
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class TopicLayout(NamedTuple):
+    """A topic's current id and partition count."""
+
+    topic_id: Uuid
+    partitions: int
+
+
+LayoutLookup = Callable[[str], TopicLayout | None]
+
+
+class TopicLookup(Protocol):
+    """Read-only access to the broker's topic metadata."""
+
+    def topic_id(self, topic: str, partition: int) -> Uuid | None:
+        """Return the topic's id: NO_ID if it is read-only for lack of an id, None if the partition does not exist."""
+
+    def layout(self, topic: str) -> TopicLayout | None:
+        """Return the topic's id and partition count, or None if it does not exist."""
+
+    def names(self) -> Collection[str]:
+        """Return the names of all topics, including internal ones."""
+
+    def name_of(self, topic_id: Uuid) -> str | None:
+        """Return the name of the topic with this id, or None if there is none."""
+
+
+class CoordinatorLocator(Protocol):
+    """Finds the coordinator of a group (key type 0) or a transactional id (key type 1)."""
+
+    def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
+        """Return the coordinator's (node id, host, port) as advertised on *listener*, or None if there is none."""
+
+
+def group_by_topic[Topic: (str, Uuid)](pairs: Iterable[tuple[Topic, int]]) -> dict[Topic, list[int]]:
+    """Group (topic, partition) pairs by topic, in sorted order."""
+    topics: dict[Topic, list[int]] = {}
+    for topic, partition in sorted(pairs):
+        topics.setdefault(topic, []).append(partition)
+    return topics
+
+
+# --- Maps a group id or transactional id to its partition of the internal topic, as Kafka does.
+def partition_of(key: str, partitions: int) -> int:
+    """Return the absolute value of Java's String.hashCode of *key*, modulo *partitions*."""
+    value = 0
+    raw = key.encode("utf-16-be", "surrogatepass")
+    for high, low in zip(raw[::2], raw[1::2], strict=True):
+        value = (31 * value + (high << 8 | low)) & 0xFFFFFFFF
+    signed = value - (1 << 32) if value & 0x80000000 else value
+    # Integer.MIN_VALUE has no positive counterpart; Kafka uses 0 for it.
+    return (0 if signed == -(1 << 31) else abs(signed)) % partitions

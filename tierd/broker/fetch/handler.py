@@ -2,27 +2,34 @@
 the child process that accesses the bucket."""
 
 import asyncio
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tierd.broker.common.counters import Counters
-from tierd.broker.fetch.fast_path import FetchFastPath
-from tierd.broker.fetch.limits import LargeFetchLimiter
+from tierd.base.errors import TierdError
+from tierd.base.session import Session
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.fetch.partition_reader import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
-from tierd.broker.fetch.remote_reads import QUICK_READ_MS, RemoteRead, RemoteReadManager
-from tierd.broker.fetch.session_cache import FetchContext, FetchSessionCache
-from tierd.broker.fetch.waiter import FetchWaiter
+from tierd.broker.fetch.remote_reads import QUICK_READ_MS, Key, LargeFetchLimiter, RemoteRead, RemoteReadManager
+from tierd.broker.fetch.session import FetchContext, FetchSession, FetchSessionCache
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.security.authorizer import Authorizer
-from tierd.broker.security.permissions import RequestAuth
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.security.authorizer import Authorizer, RequestAuth
+from tierd.protocol.codes import ErrorCode, Operation
+from tierd.protocol.fetch import (
+    TAIL,
+    FetchPartition,
+    FetchRequest,
+    FetchTemplate,
+    PartitionFetched,
+    create_fetch_template,
+    decode_fetch,
+    encode_fetch_response,
+)
+from tierd.protocol.primitives import RequestHeader, TopicKey
+from tierd.storage.log.log import Log
 from tierd.storage.view import LogSlice
-from tierd.wire.acl_codes import Operation
-from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import FetchRequest, PartitionFetched, decode_fetch, encode_fetch_response
-from tierd.wire.fetch_fast_path import create_fetch_template
-from tierd.wire.header import RequestHeader
-from tierd.wire.primitives import TopicKey
 
 REMOTE_WAIT_MS = 500
 """Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
@@ -238,3 +245,229 @@ def _encode(header: RequestHeader, result: FetchResult) -> list[bytes]:
     return encode_fetch_response(
         header.correlation_id, header.version, result.topics, error=result.error, session_id=result.session_id
     )
+
+
+# --- Fast path for a Fetch that repeats the previous one on its connection: one partition, with data available.
+# Every other case (no data, a remote read, an error) falls back to the normal handler, which detects it again.
+_NO_SESSION = -1  # The session epoch of a sessionless request.
+
+
+class FetchFastPath:
+    """Serves a connection's repeated single-partition Fetch without fully decoding it. Event loop thread only."""
+
+    __slots__ = (
+        "_authorizer",
+        "_committed",
+        "_counters",
+        "_epoch",
+        "_key",
+        "_max_bytes",
+        "_min_bytes",
+        "_partition",
+        "_reads",
+        "_sessions",
+        "_template",
+    )
+
+    def __init__(
+        self,
+        template: FetchTemplate,
+        partition: Partition,
+        sessions: FetchSessionCache,
+        counters: Counters,
+        authorizer: Authorizer | None,
+        reads: RemoteReadManager | None,
+    ) -> None:
+        request, want = template.request, template.want
+        self._template = template
+        self._key = template.topic, want.partition
+        self._sessions = sessions
+        self._partition = partition
+        self._counters = counters
+        self._reads = reads
+        self._authorizer = authorizer
+        self._epoch = want.current_leader_epoch
+        self._min_bytes = max(request.min_bytes, 1)
+        self._max_bytes = min(want.max_bytes, request.max_bytes)
+        self._committed = request.isolation == 1
+
+    def answer(self, frame: memoryview, session: Session) -> Reply | None:
+        """Return the response, or None if the request must take the normal path."""
+        template = self._template
+        matched = template.match(frame)
+        if matched is None or not self._can_serve(session):
+            return None
+        fetch_session = None
+        _, session_id, session_epoch, offset = matched
+        if session_id or session_epoch != _NO_SESSION:
+            fetch_session = self._sessions.single_partition_session(session_id, session_epoch, self._key)
+            if fetch_session is None:
+                return None
+        local_log = self._partition.log
+        records = self._read(local_log, offset)
+        if records is None:
+            return None
+        length, high, start = records.length, local_log.high_watermark, local_log.log_start
+        self._counters.fetched_bytes += length
+        if fetch_session is not None:
+            want = template.want
+            updated = tuple.__new__(FetchPartition, (want[0], offset, *want[2:]))
+            self._sessions.record_fast_fetch(fetch_session, self._key, updated, high, start)
+        aborted = records.aborted if self._committed else None
+        head = template.answer(matched, session_id, high, local_log.last_stable, start, aborted, length)
+        return [head, records, TAIL]
+
+    def _can_serve(self, session: Session) -> bool:
+        partition, authorizer = self._partition, self._authorizer
+        if partition.is_gone:
+            return False
+        if authorizer is not None and not authorizer.permissions(session).may_read(partition.name.topic):
+            return False
+        return self._epoch is None or self._epoch == partition.log.leader_epoch
+
+    def _read(self, local_log: Log, offset: int) -> LogSlice | None:
+        """Return the records, or None if they are not available or are fewer than min bytes."""
+        if not local_log.local_start <= offset < local_log.high_watermark:
+            return self._read_remote(local_log, offset)
+        try:
+            records = local_log.read(offset, self._max_bytes, committed=self._committed)
+        except TierdError, OSError:
+            return None
+        if records.length >= self._min_bytes:
+            return records
+        records.release()
+        return None
+
+    def _read_remote(self, local_log: Log, offset: int) -> LogSlice | None:
+        if self._reads is None or not local_log.log_start <= offset < local_log.local_start:
+            return None
+        records = self._reads.read_prepared(self._partition, offset, self._max_bytes, self._committed)
+        if records is not None:
+            self._counters.fetched_remote_bytes += records.length
+        return records
+
+
+# --- What one Fetch request waits for between two passes over its partitions: appends and remote reads.
+class FetchWaiter:
+    """Starts the remote reads of a fetch and waits for changes. Call `close` at the end. Event loop thread only."""
+
+    def __init__(self, reads: RemoteReadManager | None) -> None:
+        self._manager = reads
+        self._event = asyncio.Event()
+        self._watched: list[Partition] = []
+        self._session: FetchSession | None = None
+        self._claimed: set[RemoteRead] = set()
+        self._started: dict[Key, RemoteRead] = {}
+        self._has_changed = False
+        """Whether a watched partition has changed since the last pass began."""
+        self._has_finished_read = False
+        self.is_expired = False
+
+    def wake(self) -> None:
+        self._has_changed = True
+        self._event.set()
+
+    def expire(self) -> None:
+        """End this wait and all later ones."""
+        self.is_expired = True
+        self._event.set()
+
+    def begin_pass(self) -> None:
+        self._has_changed = self._has_finished_read = False
+
+    def watch(self, read_pass: ReadPass) -> bool:
+        """Wake on changes to the local partitions of *read_pass* only, and to the idle ones of its session.
+
+        Return whether the local ones differ from the previous ones.
+        """
+        if (session := read_pass.session) is not None:
+            self._session = session
+            session.waiters[self.wake] = None
+            if session.changes != read_pass.session_changes:
+                self.wake()
+        return self._watch_partitions(read_pass.local)
+
+    def _watch_partitions(self, partitions: list[Partition]) -> bool:
+        if partitions == self._watched:
+            return False
+        for partition in self._watched:
+            partition.remove_waiter(self.wake)
+        self._watched = partitions
+        for partition in partitions:
+            partition.add_waiter(self.wake)
+        return True
+
+    def start_reads(self, read_pass: ReadPass) -> None:
+        """Start the planned reads. One that found the bucket unavailable is left to the next fetch."""
+        if self._manager is None:
+            return
+        for request in read_pass.planned:
+            earlier = self._started.get(request.key)
+            if earlier is None or earlier.is_finished:
+                self._started[request.key] = self._manager.begin(request)
+        for read in (*self._started.values(), *read_pass.running):
+            if read not in self._claimed:
+                self._claimed.add(read)
+                self._manager.claim(read)
+                read.task.add_done_callback(self._on_read_done)
+
+    @property
+    def has_running_reads(self) -> bool:
+        return any(not read.task.done() for read in self._claimed)
+
+    @property
+    def has_finished_read(self) -> bool:
+        """Whether a remote read has ended since the last pass began."""
+        return self._has_finished_read
+
+    def own_running_reads(self) -> list[RemoteRead]:
+        """Return the reads that this fetch has started, and that are still in progress."""
+        return [read for read in self._started.values() if not read.task.done()]
+
+    async def wait_for_change(self, deadline_s: float) -> None:
+        """Wait until a watched partition changes or a read ends. At *deadline_s* of the loop's clock, expire."""
+        if not await self._wait(lambda: self._has_changed or self._has_finished_read, deadline_s):
+            self.expire()
+
+    async def wait_for_reads(self, reads: Sequence[RemoteRead], deadline_s: float) -> None:
+        """Wait until all *reads* have ended, a watched partition changes, or the loop's clock reaches *deadline_s*."""
+        remaining = list(reads)
+
+        def is_over() -> bool:
+            while remaining and remaining[-1].task.done():
+                remaining.pop()
+            return self._has_changed or not remaining
+
+        await self._wait(is_over, deadline_s)
+
+    def close(self) -> None:
+        self._watch_partitions([])
+        if self._session is not None:
+            del self._session.waiters[self.wake]
+        for read in self._claimed:
+            assert self._manager is not None
+            read.task.remove_done_callback(self._on_read_done)
+            self._manager.unclaim(read)
+
+    async def _wait(self, is_over: Callable[[], bool], deadline_s: float) -> bool:
+        """Return False if the deadline has passed."""
+        loop = asyncio.get_running_loop()
+        is_due = False
+
+        def on_deadline() -> None:
+            nonlocal is_due  # Use a flag, not the clock: the timer may fire slightly early, and it fires only once.
+            is_due = True
+            self._event.set()
+
+        timer = loop.call_at(deadline_s, on_deadline)
+        try:
+            while not (is_due or self.is_expired or is_over()):
+                self._event.clear()
+                await self._event.wait()
+        finally:
+            timer.cancel()
+        return not is_due and loop.time() < deadline_s
+
+    def _on_read_done(self, _: asyncio.Task[None]) -> None:
+        self._has_finished_read = True
+        self._event.set()

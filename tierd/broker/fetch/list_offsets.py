@@ -10,11 +10,11 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.primitives import RequestHeader
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.log.time_lookup import Search, TimestampScan
 from tierd.storage.view import TimestampOffset
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
 
 LATEST, EARLIEST, LARGEST_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, NEXT_UPLOAD = -1, -2, -3, -4, -5, -6
 _EARLIEST = (-2, -4)

@@ -7,22 +7,25 @@ Of a fetch session, it reads only the pending partitions (`session.py`).
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.files import open_memory_file
 from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
-from tierd.broker.fetch.session import CachedPartition, FetchSession, TopicRequests
-from tierd.broker.fetch.session_cache import FetchContext
-from tierd.broker.fetch.trailing_gap import read_trailing_gap
+from tierd.broker.fetch.session import CachedPartition, FetchContext, FetchSession, TopicRequests
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.fetch import FetchPartition, PartitionFetched
+from tierd.protocol.primitives import TopicKey
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
-from tierd.storage.view import LogSlice
-from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import FetchPartition, PartitionFetched
-from tierd.wire.primitives import TopicKey
+from tierd.storage.format.batch import encode_batch, rebuild_batch
+from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.records import Record
+from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
 MAX_REMOTE_READS = 64
 """Per request. Further remote partitions are left for the next request."""
@@ -391,3 +394,27 @@ def _row(partition: Partition, want: FetchPartition, committed: bool, records: L
     return PartitionFetched(
         want.partition, 0, local_log.high_watermark, local_log.last_stable, local_log.log_start, aborted, length
     )
+
+
+# --- Lets a consumer pass a gap at the end of a log.
+# Only a batch advances a consumer's position. One that reads up to the end offset before it writes, as Kafka Streams
+# does with a changelog, would otherwise wait forever. It gets an empty batch, like those that compaction leaves.
+_UNKNOWN = -1
+
+
+def read_trailing_gap(partition: Partition, empty_to: int | None) -> LogSlice:
+    """Return an empty batch at the last offset if that is lost. Call it if no batch follows a consumer's position.
+
+    A remote read may have found no records before offset *empty_to*. Raises OSError.
+    """
+    local_log, end = partition.log, partition.log.log_end
+    is_final = local_log.last_stable == end and not local_log.may_lag and not local_log.found_gaps
+    gaps = (*local_log.gaps, *(partition.remote.accepted if partition.remote else ()))
+    if not is_final or end not in (empty_to, *(stop for _, stop in gaps)):
+        return EMPTY_SLICE
+    header = parse_header(encode_batch([Record(end - 1, _UNKNOWN, None, None)], leader_epoch=_UNKNOWN))
+    batch = rebuild_batch(header, [])
+    with open_memory_file() as file:
+        file.write(batch)
+        fd = os.dup(file.fileno())
+    return LogSlice((FileSpan(fd, 0, len(batch)),), len(batch), (), on_release=partial(os.close, fd))

@@ -7,25 +7,118 @@ descriptors are scarce.
 
 import asyncio
 import logging
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from tierd.base import fd_limits
 from tierd.base.clock import Clock
 from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
-from tierd.base.shell_command import ShellCommand
-from tierd.broker.common.counters import Counters
+from tierd.base.text import ShellCommand
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.fetch.limits import DESCRIPTORS_PER_READ, DescriptorBudget
-from tierd.broker.fetch.response_buffer import ResponseBuffer, SharedSlice
-from tierd.broker.partitions.frozen_read import FrozenRead
-from tierd.broker.partitions.partition import Partition
-from tierd.broker.partitions.unanswered_reads import UnansweredReads
+from tierd.broker.partitions.partition import FrozenRead, Partition, UnansweredReads
 from tierd.storage.view import LogSlice
 
 log = logging.getLogger(__name__)
 
+# --- Keeps responses that were read ahead from the bucket for a sequential consumer's next fetches.
+# A call to the tierer, the child process that accesses the bucket, costs several times as much as sending its result.
+# One call therefore returns a run of responses (`LogSlice.following`), and the fetches that take them are served like
+# local ones.
+_Key = tuple[Partition, int, bool]
+"""The partition, the fetch offset, and whether the fetch is read_committed."""
+
+
+@dataclass(slots=True, eq=False)
+class SharedSlice:
+    """The result of one remote read. It is released when its owner and all responses from it have been."""
+
+    records: LogSlice
+    references: int = field(default=1, kw_only=True)
+
+    def share(self, response: LogSlice) -> LogSlice:
+        self.references += 1
+        return LogSlice(response.spans, response.length, response.aborted, response.stop, self.release)
+
+    def release(self) -> None:
+        self.references -= 1
+        if not self.references:
+            self.records.release()
+
+
+@dataclass(slots=True, eq=False)
+class _Run(SharedSlice):
+    max_bytes: int
+    local_start: int
+    """The local start offset at the time of the read."""
+    keys: list[_Key] = field(default_factory=list)
+
+
+class ResponseBuffer:
+    """Prepared responses by fetch offset. Event loop thread only.
+
+    A response can be taken repeatedly, because a fetch may read its partitions more than once. A run is dropped when a
+    consumer fetches the offset after it, or when it expires.
+    """
+
+    def __init__(self) -> None:
+        self._responses: dict[_Key, tuple[_Run, LogSlice | None]] = {}
+        """The key after the last response of a run has None."""
+        self._expiries: dict[_Run, asyncio.TimerHandle] = {}
+
+    def add(
+        self,
+        partition: Partition,
+        records: LogSlice,
+        *,
+        max_bytes: int,
+        committed: bool,
+        local_start: int,
+        keep_s: float,
+    ) -> LogSlice:
+        """Take ownership of *records* and keep the responses that follow it. Return the first response."""
+        run, offset = _Run(records, max_bytes, local_start), records.stop
+        for response in (*records.following, None):
+            assert offset is not None
+            run.keys.append(key := (partition, offset, committed))
+            if response is not None:
+                self._responses[key], offset = (run, response), response.stop
+            else:
+                self._responses.setdefault(key, (run, None))
+        self._expiries[run] = asyncio.get_running_loop().call_later(keep_s, self._drop, run)
+        return run.share(records)
+
+    def get(self, partition: Partition, offset: int, max_bytes: int, committed: bool) -> LogSlice | None:
+        """Return the response for a fetch, if there is one within *max_bytes*. The caller must release it."""
+        if (entry := self._responses.get((partition, offset, committed))) is None:
+            return None
+        run, response = entry
+        # An eviction may have removed an abort marker that was not in the bucket at the time of the read.
+        if response is None or (committed and partition.log.local_start != run.local_start):
+            self._drop(run)
+            return None
+        return run.share(response) if min(response.length, run.max_bytes) <= max_bytes else None
+
+    def drop_oldest(self) -> bool:
+        """Drop one run. Return False if there is none."""
+        if not self._expiries:
+            return False
+        self._drop(next(iter(self._expiries)))
+        return True
+
+    def _drop(self, run: _Run) -> None:
+        self._expiries.pop(run).cancel()
+        for key in run.keys:
+            if (entry := self._responses.get(key)) is not None and entry[0] is run:
+                del self._responses[key]
+        run.release()
+
+
+# --- remote reads
 KEEP_S = 5.0
 """How long an unclaimed result is kept."""
 _KEEP_GROWTH = 4
@@ -302,3 +395,102 @@ def _format_thaw_command(want: RemoteReadRequest) -> str:
     position = {"--partition": str(name.partition), "--from-offset": str(want.offset)}
     options = {**position, "--isolation": None if want.committed else "read_uncommitted", "--thaw": True}
     return str(ShellCommand("tierd cat", (name.topic,)).with_options(options))
+
+
+# --- Resource limits for Fetch: the memory of very large requests, and the file descriptors of remote reads.
+MAX_PARTITIONS_IN_FLIGHT: Final = 400_000
+"""Over all large fetches. Each partition costs about 300 bytes while its request lasts, and max wait may be days."""
+
+
+class LargeFetchLimiter:
+    """Limits the total partition count of the large fetches in progress. Event loop thread only.
+
+    At the limit, fetches that are only long polling are made to respond early, oldest first.
+    """
+
+    def __init__(self, max_rows: int = MAX_PARTITIONS_IN_FLIGHT) -> None:
+        self._max_rows = max_rows
+        self.rows = 0
+        """Partitions of the admitted requests."""
+        self._idle: dict[Callable[[], None], None] = {}
+        self._waiters: list[asyncio.Future[None]] = []
+
+    async def wait_for_capacity(self, rows: int) -> None:
+        """Wait until *rows* more partitions fit. A request above the limit waits until it is the only one."""
+        while self.rows and self.rows + rows > self._max_rows:
+            if self._idle:
+                next(iter(self._idle))()
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.append(waiter)
+            await waiter
+
+    async def acquire(self, rows: int) -> None:
+        await self.wait_for_capacity(rows)
+        self.rows += rows
+
+    def release(self, rows: int) -> None:
+        self.rows -= rows
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def mark_idle(self, expire: Callable[[], None]) -> None:
+        """Register a long-polling fetch. *expire* ends its wait, and is called at least once if capacity is needed."""
+        self._idle[expire] = None
+        if self._waiters:
+            expire()
+
+    def mark_busy(self, expire: Callable[[], None]) -> None:
+        self._idle.pop(expire, None)
+
+
+DESCRIPTORS_PER_READ = 16
+"""The most that one remote read returns (`ReaderOptions.spans`). Reserved while the read is in flight."""
+
+
+class DescriptorBudget:
+    """Limits the file descriptors that remote reads hold for clients. Event loop thread only."""
+
+    def __init__(self, limit: int, reclaim: Callable[[], bool]) -> None:
+        """*reclaim* frees one unclaimed read result per call, and returns False if there is none."""
+        self._limit = limit
+        self._reclaim = reclaim
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self.used = 0
+
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiting)
+
+    async def acquire(self) -> None:
+        """Wait until the file descriptors for one remote read (DESCRIPTORS_PER_READ) are available, and reserve them.
+
+        One read is always admitted, however low the limit.
+        """
+        while not self._has_capacity():
+            if self._reclaim():
+                continue
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiting.append(waiter)
+            try:
+                await waiter
+            except asyncio.CancelledError:
+                self._wake()  # Pass on a wakeup that this waiter may have consumed.
+                raise
+        self.used += DESCRIPTORS_PER_READ
+
+    def release(self, number: int) -> None:
+        self.used -= number
+        self._wake()
+
+    def _has_capacity(self) -> bool:
+        return self.used == 0 or self.used + DESCRIPTORS_PER_READ <= self._limit
+
+    def _wake(self) -> None:
+        free = max((self._limit - self.used) // DESCRIPTORS_PER_READ, int(self.used == 0))
+        while free and self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                free -= 1

@@ -6,19 +6,24 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.acl_operations import GROUP_OPERATIONS, OPERATIONS_OMITTED
-from tierd.broker.common.coordinator_ports import ApiError, Fields, Handler, TopicLookup, group_by_topic
+from tierd.broker.common.ports import ApiError, Fields, Handler, TopicLookup, group_by_topic
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.groups.consumer.assignors import select_assignor
-from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.consumer.model import JOINING, LEAVING, STATIC_LEAVE, ConsumerMember, Heartbeat, PartitionSet
-from tierd.broker.groups.consumer.regex_subscriptions import check_pattern
+from tierd.broker.groups.consumer.group import ConsumerGroup, check_pattern
+from tierd.broker.groups.consumer.state_machine import (
+    JOINING,
+    LEAVING,
+    STATIC_LEAVE,
+    ConsumerMember,
+    Heartbeat,
+    PartitionSet,
+    select_assignor,
+)
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.broker.groups.shard import CoordinatorNotAvailable
+from tierd.broker.security.acl_binding import GROUP_OPERATIONS, OPERATIONS_OMITTED
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import RequestHeader
 
 log = logging.getLogger(__name__)
 

@@ -2,22 +2,51 @@
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
-from tierd.broker.common.coordinator_ports import ApiError, TopicLookup
-from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.consumer.migration import downgrade_group, upgrade_group
-from tierd.broker.groups.consumer.model import JOINING, ConsumerMember, ConsumerState, Heartbeat
+from tierd.base.ids import Uuid
+from tierd.broker.common.ports import ApiError, LayoutLookup, TopicLookup
+from tierd.broker.groups.classic_group import ClassicGroup
+from tierd.broker.groups.classic_model import (
+    CONSUMER,
+    ConsumerProtocolError,
+    GroupRecord,
+    JoinRequest,
+    JoinResult,
+    Member,
+    MemberRecord,
+    PartitionsByTopic,
+    State,
+    SyncRequest,
+    SyncResult,
+    common_protocols,
+    encode_assignment,
+    read_assignment,
+    read_subscription,
+)
+from tierd.broker.groups.consumer.group import ConsumerGroup, RegexMatchCache
 from tierd.broker.groups.consumer.records import Row, diff_records
-from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
-from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
-from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull
-from tierd.broker.groups.record_codec import encode_group
-from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.timer_queue import TimerQueue
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import encode_group_key
+from tierd.broker.groups.consumer.state_machine import (
+    JOINING,
+    STATIC_LEAVE,
+    ClassicMetadata,
+    ConsumerMember,
+    ConsumerState,
+    Heartbeat,
+    MemberState,
+    PartitionSet,
+    apply_heartbeat,
+    apply_leave,
+    remove_members,
+    still_owned,
+    topics_hash,
+)
+from tierd.broker.groups.coordinator import GroupCoordinator, TimerQueue
+from tierd.broker.groups.log_replay import encode_group
+from tierd.broker.groups.shard import CoordinatorNotAvailable, GroupMemoryFull, Shard
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.offset_records import encode_group_key
 
 log = logging.getLogger(__name__)
 
@@ -199,3 +228,216 @@ class ConsumerGroupManager:
             return
         group.scheduled_ms = max(wake_ms, not_before_ms)
         self._timers.set(group.scheduled_ms, (shard, group))
+
+
+# --- Serves JoinGroup, SyncGroup, Heartbeat and LeaveGroup for the classic members of a KIP-848 group.
+# Such a member's generation is its member epoch. There is no leader: SyncGroup returns the broker's assignment. When
+# that changes, Heartbeat makes the member rejoin, and its subscription reports the partitions that it still owns.
+class ClassicMemberAdapter:
+    """Serves the requests of classic-protocol members that belong to a KIP-848 group.
+
+    Every method requires that *group_id* is a KIP-848 group in *shard*. Event loop thread only.
+    """
+
+    def __init__(self, coordinator: GroupCoordinator, groups: ConsumerGroupManager, topics: TopicLookup) -> None:
+        self._coordinator = coordinator
+        self._groups = groups
+        self._topics = topics
+
+    def join(
+        self, shard: Shard, group_id: str, request: JoinRequest, is_visible: Callable[[str], bool]
+    ) -> JoinResult | None:
+        """Handle JoinGroup for a classic member of a KIP-848 group.
+
+        Return None if the group was downgraded and is rebalancing; the caller then joins the classic group.
+        """
+        group = shard.consumers[group_id]
+        member_id = request.member_id or request.new_id
+        shared = set(shared_protocols(group.state, excluding=member_id))
+        supported = {name for name, _ in request.protocols}
+        if request.protocol_type != CONSUMER or (shared and shared.isdisjoint(supported)):
+            return JoinResult(error=ErrorCode.INCONSISTENT_GROUP_PROTOCOL, member_id=request.member_id)
+        if not request.member_id and request.instance_id is None and request.id_required:
+            return JoinResult(error=ErrorCode.MEMBER_ID_REQUIRED, member_id=request.new_id)
+        if request.member_id and request.instance_id is not None:
+            static = group.state.by_instance(request.instance_id)
+            if static is None or static.id != request.member_id:
+                id_error = ErrorCode.UNKNOWN_MEMBER_ID if static is None else ErrorCode.FENCED_INSTANCE_ID
+                return JoinResult(error=id_error, member_id=request.member_id)
+        try:
+            beat = self._to_heartbeat(group.state, request, member_id)
+            member = self._groups.apply_heartbeat(shard, group, beat, is_visible).member
+        except (ApiError, ConsumerProtocolError) as error:
+            code = error.code if isinstance(error, ApiError) else ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+            return JoinResult(error=code, member_id=request.member_id)
+        classic = shard.groups.get(group_id)
+        if classic is not None and classic.state is not State.STABLE:
+            return None
+        protocol = request.protocols[0][0] if classic is None else classic.protocol
+        return JoinResult(generation=member.epoch, protocol_type=CONSUMER, protocol=protocol, member_id=member.id)
+
+    def _to_heartbeat(self, state: ConsumerState, request: JoinRequest, member_id: str) -> Heartbeat:
+        """Convert JoinGroup to a heartbeat. It has no generation, so a known member keeps its current epoch."""
+        subscription = read_subscription(request.protocols[0][1])
+        known = state.members.get(member_id)
+        return Heartbeat(
+            member_id=member_id,
+            epoch=JOINING if known is None or known.epoch == STATIC_LEAVE else known.epoch,
+            instance_id=request.instance_id,
+            client_id=request.client_id,
+            client_host=request.client_host,
+            rebalance_timeout_ms=request.rebalance_timeout_ms,
+            topics=subscription.topics,
+            pattern="",
+            owned=to_partition_ids(subscription.owned, self._topics.layout),
+            classic=ClassicMetadata(request.session_timeout_ms, request.protocols),
+        )
+
+    def sync(self, shard: Shard, group_id: str, request: SyncRequest) -> SyncResult:
+        group = shard.consumers[group_id]
+        member = _find_classic_member(group.state, request.member_id, request.instance_id)
+        if isinstance(member, ErrorCode):
+            return SyncResult(error=member)
+        if request.generation != member.epoch:
+            return SyncResult(error=ErrorCode.ILLEGAL_GENERATION)
+        assert member.classic is not None
+        protocol = member.classic.protocols[0][0]
+        if request.protocol_type not in (None, CONSUMER) or request.protocol not in (None, protocol):
+            return SyncResult(error=ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        if group.state.epoch > member.epoch and member.state is not MemberState.UNREVOKED:
+            self._require_rejoin(shard, group, member)
+            return SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
+        group.renew_session(member.id, self._coordinator.now_ms())
+        self._groups.schedule(shard, group)
+        assignment = classic_assignment(member, self._topics.name_of)
+        return SyncResult(protocol_type=CONSUMER, protocol=protocol, assignment=assignment)
+
+    def heartbeat(
+        self, shard: Shard, group_id: str, member_id: str, instance_id: str | None, generation: int
+    ) -> ErrorCode:
+        group = shard.consumers[group_id]
+        member = _find_classic_member(group.state, member_id, instance_id)
+        if isinstance(member, ErrorCode):
+            return member
+        if generation != member.epoch:
+            return ErrorCode.ILLEGAL_GENERATION
+        group.renew_session(member.id, self._coordinator.now_ms())
+        if not _must_rejoin(group.state, member):
+            self._groups.schedule(shard, group)
+            return ErrorCode.NONE
+        self._require_rejoin(shard, group, member)
+        return ErrorCode.REBALANCE_IN_PROGRESS
+
+    def _require_rejoin(self, shard: Shard, group: ConsumerGroup, member: ConsumerMember) -> None:
+        group.require_rejoin(member.id, self._coordinator.now_ms())
+        self._groups.schedule(shard, group)
+
+    def leave(self, shard: Shard, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
+        return self._groups.remove_member(shard, group_id, member_id, instance_id)
+
+
+def _must_rejoin(state: ConsumerState, member: ConsumerMember) -> bool:
+    """Return whether the member must rejoin: its assignment changed, or the partitions it waits for were released."""
+    if member.epoch < state.epoch or member.state is MemberState.UNREVOKED:
+        return True
+    if member.state is not MemberState.UNRELEASED:
+        return False
+    missing = state.target_of(member.id) - member.assigned
+    return not still_owned(missing, (other for other in state.members.values() if other.id != member.id))
+
+
+def _find_classic_member(state: ConsumerState, member_id: str, instance_id: str | None) -> ConsumerMember | ErrorCode:
+    if instance_id is not None:
+        static = state.by_instance(instance_id)
+        if static is not None and static.id != member_id:
+            return ErrorCode.FENCED_INSTANCE_ID
+    member = state.members.get(member_id)
+    return ErrorCode.UNKNOWN_MEMBER_ID if member is None or member.classic is None else member
+
+
+# --- Online upgrade of a classic group to the KIP-848 protocol, and the downgrade back.
+# A classic group is upgraded when the first KIP-848 member joins. Its members stay, with the generation as their epoch
+# and their current partitions as their assignment. It is downgraded when the last KIP-848 member leaves.
+TopicName = Callable[[Uuid], str | None]
+"""Returns the name of a topic id, or None if there is no such topic."""
+
+
+def upgrade_group(group: ClassicGroup, layouts: LayoutLookup) -> ConsumerState:
+    """Convert a classic group to KIP-848 state. Raise ApiError if its members are not consumers."""
+    if group.protocol_type != CONSUMER:
+        raise ApiError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
+    try:
+        members = {member.id: _upgrade_member(member, group, layouts) for member in group.members.values()}
+    except ConsumerProtocolError as error:
+        raise ApiError(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
+    epoch = group.generation
+    target = {member.id: member.assigned for member in members.values()}
+    state = ConsumerState(epoch=epoch, assignment_epoch=epoch, members=members, target=target)
+    return replace(state, topics_hash=topics_hash(state, layouts))
+
+
+def _upgrade_member(member: Member, group: ClassicGroup, layouts: LayoutLookup) -> ConsumerMember:
+    chosen = member.metadata(group.protocol) if group.protocol is not None else member.protocols[0][1]
+    assigned = to_partition_ids(read_assignment(member.assignment), layouts)
+    return ConsumerMember(
+        id=member.id,
+        instance_id=member.instance_id,
+        client_id=member.client_id,
+        client_host=member.client_host,
+        rebalance_timeout_ms=member.rebalance_timeout_ms,
+        topics=read_subscription(chosen).topics,
+        epoch=group.generation,
+        previous_epoch=group.generation,
+        assigned=assigned,
+        since=dict.fromkeys(assigned, group.generation),
+        classic=ClassicMetadata(member.session_timeout_ms, member.protocols),
+    )
+
+
+def to_partition_ids(by_topic: PartitionsByTopic, layouts: LayoutLookup) -> PartitionSet:
+    """Convert topic names to topic ids, omitting deleted topics."""
+    pairs = ((layouts(topic), partitions) for topic, partitions in by_topic.items())
+    return frozenset((layout.topic_id, n) for layout, partitions in pairs if layout is not None for n in partitions)
+
+
+def downgrade_group(state: ConsumerState, generation: int, name_of: TopicName) -> GroupRecord:
+    """Convert a group that has only classic members to a classic group record.
+
+    *generation* is the epoch that those members know, not the one that began when the last KIP-848 member left.
+    """
+    protocol = shared_protocols(state)[0]
+    members = tuple(_downgrade_member(member, protocol, name_of) for member in state.members.values())
+    return GroupRecord(CONSUMER, generation, protocol, members[0].id, members)
+
+
+def _downgrade_member(member: ConsumerMember, protocol: str, name_of: TopicName) -> MemberRecord:
+    assert member.classic is not None
+    return MemberRecord(
+        member.id,
+        member.instance_id,
+        member.client_id,
+        member.client_host,
+        member.rebalance_timeout_ms,
+        member.classic.session_timeout_ms,
+        dict(member.classic.protocols)[protocol],
+        classic_assignment(member, name_of),
+    )
+
+
+def classic_assignment(member: ConsumerMember, name_of: TopicName) -> bytes:
+    """Encode a classic member's assignment for its SyncGroup response."""
+    assert member.classic is not None
+    version = read_subscription(member.classic.protocols[0][1]).version
+    named = ((name_of(topic_id), partition) for topic_id, partition in member.assigned)
+    return encode_assignment(version, [(name, partition) for name, partition in named if name is not None])
+
+
+def shared_protocols(state: ConsumerState, *, excluding: str | None = None) -> list[str]:
+    """Return the protocols that all classic members other than *excluding* support, in the first member's order."""
+    supported = [
+        tuple(name for name, _ in member.classic.protocols)
+        for member in state.members.values()
+        if member.classic is not None and member.id != excluding
+    ]
+    shared = common_protocols(supported)
+    return [name for name in (supported[0] if supported else ()) if name in shared]

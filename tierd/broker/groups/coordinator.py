@@ -5,35 +5,45 @@ Every change is written to the log before the response is sent.
 """
 
 import asyncio
+import heapq
 import itertools
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol
+from typing import Any, Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
-from tierd.base.ids import Uuid
-from tierd.broker.common.key_partitioner import partition_of
-from tierd.broker.groups.classic.group import ClassicGroup
-from tierd.broker.groups.classic.model import Action, GroupLimits, GroupRecord, JoinRequest, Persist
+from tierd.base.ids import NO_ID, Uuid
+from tierd.broker.common.ports import Handler, TopicLayout, partition_of
+from tierd.broker.groups.classic_group import ClassicGroup
+from tierd.broker.groups.classic_model import Action, GroupLimits, GroupRecord, JoinRequest, Persist
 from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.consumer.model import ConsumerState
 from tierd.broker.groups.consumer.records import Row, diff_records
-from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupRecordTooLarge
-from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.memory_limit import Commits, GroupMemory, commit_bytes, offsets_bytes, offsets_growth_bytes
-from tierd.broker.groups.record_codec import encode_group
-from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.timer_queue import TimerQueue
-from tierd.broker.topics.internal_topic_loader import LazyLoader, ReplayableLog, replay_partition
+from tierd.broker.groups.consumer.state_machine import ConsumerState
+from tierd.broker.groups.log_replay import GroupReplay, encode_group
+from tierd.broker.groups.shard import (
+    Commits,
+    CoordinatorNotAvailable,
+    GroupMemory,
+    GroupRecordTooLarge,
+    Shard,
+    commit_bytes,
+    offsets_bytes,
+    offsets_growth_bytes,
+)
+from tierd.broker.network.acceptor import AdvertisedAddress
+from tierd.broker.network.connection import CloseQuietly
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.topics.internal_topic import InternalTopic, LazyLoader, ReplayableLog, replay_partition
 from tierd.config.topic_names import OFFSETS_TOPIC
-from tierd.storage.errors import ProducerFenced
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.offset_records import CommitKey, encode_commit, encode_commit_key, encode_group_key
+from tierd.protocol.primitives import RequestHeader
+from tierd.storage.errors import ProducerFenced, StorageFailed
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import CommitKey, encode_commit, encode_commit_key, encode_group_key
 
 log = logging.getLogger(__name__)
 
@@ -405,3 +415,96 @@ class GroupCoordinator:
 
 def _too_large(subject: str, max_bytes: int) -> GroupRecordTooLarge:
     return GroupRecordTooLarge(f"{subject} exceeds max.message.bytes ({max_bytes}) of {OFFSETS_TOPIC}")
+
+
+# --- A queue of deadlines that uses a single event loop timer, however many entries it has.
+class TimerQueue[Item]:
+    """A queue of deadlines that shares one event loop timer. Event loop thread only.
+
+    Entries cannot be cancelled; the caller ignores stale ones when they are due.
+    """
+
+    def __init__(self, now_ms: Callable[[], int], on_due: Callable[[], None]) -> None:
+        """*on_due* is called when the earliest deadline passes, and must exhaust `due`."""
+        self._now_ms = now_ms
+        self._on_due = on_due
+        self._heap: list[tuple[int, int, Item]] = []
+        self._order = itertools.count()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def set(self, at_ms: int, item: Item) -> None:
+        heapq.heappush(self._heap, (at_ms, next(self._order), item))
+        if self._heap[0][0] == at_ms:
+            self._schedule()
+
+    def due(self, now_ms: int) -> Iterator[tuple[int, Item]]:
+        """Remove and yield each due (deadline, item), earliest first, then set the timer for the next deadline."""
+        while self._heap and self._heap[0][0] <= now_ms:
+            at_ms, _, item = heapq.heappop(self._heap)
+            yield at_ms, item
+        self._schedule()
+
+    def close(self) -> None:
+        self._heap.clear()
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._heap:
+            delay_ms = max(self._heap[0][0] - self._now_ms(), 1)
+            self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._on_due)
+
+
+# --- Adapters between the broker and the coordinators: topic lookup, coordinator lookup and waiting for fsync.
+def with_durable_appends(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[ApiKey, Handler]:
+    """Wrap each handler so that it responds only once its appends are durable. A disk error closes the connection."""
+
+    def wrap(handler: Handler) -> Handler:
+        async def handle(header: RequestHeader, request: Any) -> Mapping[str, object]:
+            fields = await handler(header, request)
+            try:
+                await topic.wait_durable()
+            except StorageFailed as error:
+                raise CloseQuietly from error
+            return fields
+
+        return handle
+
+    return {key: wrap(handler) for key, handler in table.items()}
+
+
+class BrokerTopicLookup:
+    """Implements `TopicLookup` on the broker's partitions."""
+
+    def __init__(self, partitions: PartitionManager) -> None:
+        self._partitions = partitions
+
+    def topic_id(self, topic: str, partition: int) -> Uuid | None:
+        state = self._partitions.get(topic, partition)
+        if state is None:
+            return None
+        return state.id.topic_id if state.has_id else NO_ID
+
+    def layout(self, topic: str) -> TopicLayout | None:
+        entry = self._partitions.topic(topic)
+        return None if entry is None else TopicLayout(entry.id, entry.row.partitions)
+
+    def names(self) -> list[str]:
+        return [topic.name for topic in self._partitions.topics()]
+
+    def name_of(self, topic_id: Uuid) -> str | None:
+        entry = self._partitions.topic_by_id(topic_id)
+        return None if entry is None else entry.name
+
+
+class SingleNodeLocator:
+    """Implements `CoordinatorLocator`: this node coordinates every group and transactional id."""
+
+    def __init__(self, node_id: int, advertised: AdvertisedAddress) -> None:
+        self._node_id = node_id
+        self._advertised = advertised
+
+    def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
+        return (self._node_id, *self._advertised(listener))

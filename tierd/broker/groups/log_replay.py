@@ -1,18 +1,24 @@
 """Rebuilds groups and offsets by replaying one partition of `__consumer_offsets`. Does no I/O; runs in a thread."""
 
-from collections.abc import Iterator
+import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
 from tierd.base.errors import CorruptFile
-from tierd.broker.groups.classic.model import GroupRecord
+from tierd.broker.groups.classic_model import GroupRecord, MemberRecord
 from tierd.broker.groups.consumer.records import ConsumerReplay
-from tierd.broker.groups.pending_offsets import PendingOffsets, supersedes
-from tierd.broker.groups.record_codec import decode_group
-from tierd.broker.topics.internal_topic_loader import CorruptRecords, iter_checked_records
+from tierd.broker.groups.shard import PendingOffsets, supersedes
+from tierd.broker.topics.internal_topic import CorruptRecords, iter_checked_records
+from tierd.protocol.codes import BadFrame
+from tierd.protocol.offset_records import CommitKey, OffsetCommit, VersionedInput, decode_commit, decode_key, group_of
+from tierd.protocol.primitives import I16, I32, none_if_negative, string
 from tierd.storage.format.batch import ControlType, parse_control
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record
-from tierd.wire.offset_records import CommitKey, OffsetCommit, decode_commit, decode_key, group_of
+from tierd.storage.log.log import Log
+from tierd.storage.state.producer_state import CompletedTxn
+lazy from tierd.broker.transactions.recovery import read_batches
 
 
 @dataclass(slots=True)
@@ -99,3 +105,120 @@ class GroupReplay:
             self.pending.put(header.producer_id, [(key, commit)])
         else:
             self.commits[key] = commit
+
+
+# --- The value of a classic group's record in `__consumer_offsets`, written as by Kafka 4. Older versions can be read.
+# | part | fields |
+# |---|---|
+# | group | i16 3: type, i32 generation, protocol?, leader?, i64 state time, members |
+# | member | id, instance?, client, host, i32 rebalance ms, i32 session ms, bytes subscription, bytes assignment |
+#
+# Strings have an i16 length, and `?` marks a nullable one. See `tierd.protocol.offset_records` for the key and for
+# offset commits, and `consumer.records` for the other key types.
+_I64: Final = struct.Struct(">q")
+_NEWEST_GROUP: Final = 4
+
+
+def encode_group(group: GroupRecord, changed_ms: int) -> bytes:
+    """Encode the record value of a classic group. *changed_ms* is the wall-clock time of the state change."""
+    head = [
+        I16.pack(3),
+        string(group.protocol_type),
+        I32.pack(group.generation),
+        string(group.protocol),
+        string(group.leader),
+        _I64.pack(changed_ms),
+        I32.pack(len(group.members)),
+    ]
+    return b"".join(head + [_encode_member(member) for member in group.members])
+
+
+def _encode_member(member: MemberRecord) -> bytes:
+    return b"".join(
+        [
+            string(member.id),
+            string(member.instance_id),
+            string(member.client_id),
+            string(member.client_host),
+            I32.pack(member.rebalance_timeout_ms),
+            I32.pack(member.session_timeout_ms),
+            I32.pack(len(member.subscription)),
+            member.subscription,
+            I32.pack(len(member.assignment)),
+            member.assignment,
+        ]
+    )
+
+
+def decode_group(raw: bytes, where: str) -> GroupRecord:
+    """Decode the record value of a classic group. Raise CorruptFile if the value is malformed or has an unknown
+    version."""
+    try:
+        source = VersionedInput(raw)
+        if source.version > _NEWEST_GROUP:
+            raise BadFrame(f"unsupported version {source.version}")
+        protocol_type, generation = source.text(), source.i32()
+        protocol, leader = source.nullable_text(), source.nullable_text()
+        changed = source.i64() if source.version >= 2 else -1
+        members = tuple([_decode_member(source) for _ in range(source.length())])
+        return GroupRecord(protocol_type, generation, protocol, leader, members, none_if_negative(changed))
+    except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
+        raise CorruptFile(where, 0, f"cannot decode group metadata: {error}") from error
+
+
+def _decode_member(source: VersionedInput) -> MemberRecord:
+    member_id = source.text()
+    instance_id = source.nullable_text() if source.version >= 3 else None
+    client_id, client_host = source.text(), source.text()
+    rebalance = source.i32() if source.version >= 1 else None
+    session = source.i32()
+    member = MemberRecord(
+        member_id,
+        instance_id,
+        client_id,
+        client_host,
+        session if rebalance is None else rebalance,
+        session,
+        source.blob(),
+        source.blob(),
+    )
+    if source.compact:
+        source.tags()
+    return member
+
+
+# --- Reads how transactions have moved the offsets in a partition of `__consumer_offsets`. Event loop thread only.
+class OffsetAdvance(NamedTuple):
+    """Transactions of one producer have moved a committed offset from *start* to *stop*."""
+
+    key: CommitKey
+    producer_id: int
+    is_selected: bool
+    start: int
+    stop: int
+
+
+async def read_offset_advances(offsets_log: Log, selected: Iterable[CompletedTxn]) -> list[OffsetAdvance]:
+    """Return, for each offset and producer, one advance for the *selected* transactions and one for all others.
+
+    Raise TierdError or OSError.
+    """
+    markers = {txn.marker_offset for txn in selected}
+    replay = GroupReplay(str(offsets_log.name))
+    advances: dict[tuple[CommitKey, int, bool], OffsetAdvance] = {}
+    async for header, batch in read_batches(offsets_log, offsets_log.log_start):
+        if header.control:
+            is_selected = header.base_offset in markers
+            for key, start, stop in _list_pending(replay, header.producer_id):
+                identity = key, header.producer_id, is_selected
+                first = advances.get(identity, OffsetAdvance(*identity, start, stop))
+                advances[identity] = first._replace(stop=stop)
+        replay.feed(batch)
+    return list(advances.values())
+
+
+def _list_pending(replay: GroupReplay, producer_id: int) -> Iterator[tuple[CommitKey, int, int]]:
+    """Yield the key, the committed offset and the new offset of each commit in the producer's open transaction."""
+    for key, pending in replay.pending.of_producer(producer_id).items():
+        committed = replay.commits.get(key)
+        yield key, 0 if committed is None else committed.offset, pending.offset

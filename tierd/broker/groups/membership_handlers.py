@@ -7,20 +7,17 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
-from tierd.broker.common.coordinator_ports import CoordinatorLocator, Fields, Handler, TopicLookup
+from tierd.broker.common.ports import CoordinatorLocator, Fields, Handler, TopicLookup
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.groups.classic.group import ClassicGroup
-from tierd.broker.groups.classic.model import JoinRequest, JoinResult, SyncRequest, SyncResult
-from tierd.broker.groups.classic_member_adapter import ClassicMemberAdapter
+from tierd.broker.groups.classic_group import ClassicGroup
+from tierd.broker.groups.classic_model import JoinRequest, JoinResult, SyncRequest, SyncResult
+from tierd.broker.groups.consumer_group_manager import ClassicMemberAdapter
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
-from tierd.broker.groups.offset_handlers import OffsetHandlers
-from tierd.broker.groups.shard import Shard
-from tierd.broker.groups.transactional_offsets import TxnOffsetCommitHandler
+from tierd.broker.groups.offset_handlers import OffsetHandlers, TxnOffsetCommitHandler
+from tierd.broker.groups.shard import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge, Shard
 from tierd.broker.transactions.ports import TransactionVerifier
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import RequestHeader
 
 log = logging.getLogger(__name__)
 

@@ -1,15 +1,89 @@
-"""The in-memory groups and offsets of one partition of `__consumer_offsets`."""
+"""The groups and offsets of one partition of `__consumer_offsets` in memory, with their errors and memory limit."""
 
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import Final, Protocol
 
+from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, Uuid
-from tierd.broker.groups.classic.group import ClassicGroup
+from tierd.broker.groups.classic_group import ClassicGroup
+from tierd.broker.groups.classic_model import GroupLimits
 from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.pending_offsets import PendingOffsets
-from tierd.wire.errors import ErrorCode
-from tierd.wire.offset_records import CommitKey, OffsetCommit
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.offset_records import CommitKey, OffsetCommit
 
 
+# --- Offsets committed in open transactions. They are in the log but stay invisible until the commit marker.
+class PendingOffsets:
+    """The pending transactional offsets of one `__consumer_offsets` partition, by producer id."""
+
+    def __init__(self) -> None:
+        self._by_producer: dict[int, dict[CommitKey, OffsetCommit]] = {}
+        self._key_counts: dict[str, Counter[CommitKey]] = {}
+        """For each group, the number of open transactions that have a pending commit for each key."""
+
+    def __contains__(self, key: CommitKey) -> bool:
+        return key in self._key_counts.get(key.group, ())
+
+    def of_group(self, group_id: str) -> Collection[CommitKey]:
+        return self._key_counts.get(group_id, ())
+
+    def of_producer(self, producer_id: int) -> Mapping[CommitKey, OffsetCommit]:
+        return self._by_producer.get(producer_id, {})
+
+    @property
+    def groups(self) -> Collection[str]:
+        """The ids of the groups that have pending offsets."""
+        return self._key_counts.keys()
+
+    def commits(self) -> Iterator[tuple[CommitKey, OffsetCommit]]:
+        for offsets in self._by_producer.values():
+            yield from offsets.items()
+
+    def get(self, producer_id: int, key: CommitKey) -> OffsetCommit | None:
+        return self._by_producer.get(producer_id, {}).get(key)
+
+    def put(self, producer_id: int, commits: Iterable[tuple[CommitKey, OffsetCommit]]) -> None:
+        """Add pending offsets, replacing the transaction's earlier commits for the same keys."""
+        offsets = self._by_producer.setdefault(producer_id, {})
+        for key, commit in commits:
+            if key not in offsets:
+                self._key_counts.setdefault(key.group, Counter())[key] += 1
+            offsets[key] = commit
+
+    def take(self, producer_id: int) -> dict[CommitKey, OffsetCommit]:
+        """Remove and return the offsets of a transaction that has ended."""
+        offsets = self._by_producer.pop(producer_id, {})
+        for key in offsets:
+            self._release(key)
+        return offsets
+
+    def drop(self, key: CommitKey) -> list[OffsetCommit]:
+        """Remove and return all pending commits of a deleted offset, so that no transaction restores it."""
+        dropped = []
+        for offsets in self._by_producer.values():
+            if key in offsets:
+                dropped.append(offsets.pop(key))
+                self._release(key)
+        return dropped
+
+    def _release(self, key: CommitKey) -> None:
+        counts = self._key_counts[key.group]
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
+        if not counts:
+            del self._key_counts[key.group]
+
+
+def supersedes(known: OffsetCommit | None, commit: OffsetCommit) -> bool:
+    """Return whether a transactional *commit* replaces *known*. The later record wins, not the later marker, so that
+    the result is the same after log compaction."""
+    return known is None or known.record_offset < commit.record_offset
+
+
+# --- The in-memory groups and offsets of one partition of `__consumer_offsets`.
 @dataclass(slots=True)
 class Shard:
     """The groups and offsets of one `__consumer_offsets` partition: those whose group id hashes to *index*."""
@@ -61,3 +135,81 @@ class Shard:
     def group_ids(self) -> list[str]:
         """Return all group ids, including those that only have offsets."""
         return list(dict.fromkeys([*self.commits, *self.groups, *self.consumers, *self.pending.groups]))
+
+
+# --- Exceptions of the group coordinator. The handlers map them to Kafka error codes.
+class CoordinatorNotAvailable(TierdError):
+    """The group's partition of `__consumer_offsets` is missing, unreadable or unwritable. The client retries later."""
+
+
+class GroupRecordTooLarge(TierdError):
+    """A write would exceed max.message.bytes of `__consumer_offsets`. Retrying does not help."""
+
+
+class GroupMemoryFull(TierdError):
+    """The groups have reached tierd.groups.memory.bytes. Memory is freed when groups or offsets are removed."""
+
+
+# --- Memory accounting for groups and offsets. Estimates are measured sizes of the Python objects, rounded up.
+_COMMIT_BYTES: Final = 400
+
+Commits = Mapping[tuple[str, int], OffsetCommit]
+"""Committed offsets by (topic, partition)."""
+
+
+class MeasuredGroup(Protocol):
+    counted_bytes: int
+    """The bytes currently charged to the group."""
+
+    def held_bytes(self) -> int: ...
+
+
+class GroupMemory:
+    """Enforces tierd.groups.memory.bytes across all groups. Event loop thread only."""
+
+    def __init__(self, limits: GroupLimits, reclaim: Callable[[str], None]) -> None:
+        """*reclaim* is called at the limit to delete idle groups, except the one whose id it is given."""
+        self.held_bytes = 0
+        self._limits = limits
+        self._reclaim = reclaim
+
+    def reserve(self, growth_bytes: int, group_id: str) -> None:
+        """Count *growth_bytes* of *group_id* against the memory limit. Raise GroupMemoryFull, charging nothing, if that
+        exceeds the limit."""
+        max_bytes = self._limits.memory_bytes
+        if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
+            self._reclaim(group_id)
+            if self.held_bytes + growth_bytes > max_bytes:
+                usage = f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}"
+                raise GroupMemoryFull(f"{usage}; delete unused groups or raise the limit")
+        self.held_bytes += growth_bytes
+
+    def check(self, more_bytes: int, group_id: str) -> None:
+        """Raise GroupMemoryFull if *more_bytes* would exceed the limit. Nothing is charged."""
+        self.reserve(more_bytes, group_id)
+        self.held_bytes -= more_bytes
+
+    def recount(self, group: MeasuredGroup) -> None:
+        """Update the memory counted for *group* to its current estimate, for example after members have left."""
+        now_bytes = group.held_bytes()
+        self.held_bytes += now_bytes - group.counted_bytes
+        group.counted_bytes = now_bytes
+
+
+def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> int:
+    """Return the memory added by committing *new*. *known* holds the group's current offsets, if it has any."""
+    replaced = {tp: known[tp] for tp in new if tp in known} if known else {}
+    return _commits_bytes(new) - _commits_bytes(replaced) + (offsets_bytes(group_id) if known is None else 0)
+
+
+def _commits_bytes(commits: Commits) -> int:
+    return sum(commit_bytes(topic, commit) for (topic, _), commit in commits.items())
+
+
+def commit_bytes(topic: str, commit: OffsetCommit) -> int:
+    return _COMMIT_BYTES + len(topic) + len(commit.metadata)
+
+
+def offsets_bytes(group_id: str) -> int:
+    """Estimate the fixed memory overhead of a group that has offsets."""
+    return _COMMIT_BYTES + len(group_id)

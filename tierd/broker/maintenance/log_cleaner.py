@@ -15,15 +15,14 @@ from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
-from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.common.ports import RemoteTier, Worker
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.maintenance.log_flusher import LogFlusher
+from tierd.broker.maintenance.group_commit import LogFlusher
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.views import ClaimState, RemotePartition
-from tierd.storage.compaction.job import CleanedGroup
-from tierd.storage.compaction.planner import CleanPlan
+from tierd.remote.format.views import ClaimState, RemotePartition
+from tierd.storage.compaction.job import CleanedGroup, CleanPlan
 from tierd.storage.errors import RepairInProgress, StorageFailed
 
 log = logging.getLogger(__name__)

@@ -1,16 +1,16 @@
 """With a healthy bucket, a data directory does not fill up. This module explains the whole rule.
 
 A directory is *low* while its free space is below `tierd.disk.evict.bytes`, or few inodes are left
-(`storage/fs/disk_space.py`). `config/disk_defaults.py` derives the thresholds. While it is low:
+(`storage/fs/disk_space.py`). `config/mode_defaults.py` derives the thresholds. While it is low:
 
-1. The tierer evicts every confirmed segment, whatever local retention says (`tiering/retention/low_disk_space.py`). If
+1. The tierer evicts every confirmed segment, whatever local retention says (`tiering/retention/emergency_drop.py`). If
    the segments that wait for compaction take much of the space, it uploads them at once.
 2. Deleted files do not wait for `file.delete.delay.ms`, unless a cut of the write-ahead log still reads them.
-3. The largest active segments are rolled, so that step 1 can free them too (`space_policy.py`). A roll frees no inodes.
+3. The largest active segments are rolled, so that step 1 can free them too (`plan_rolls`). A roll frees no inodes.
 4. If uploads do not keep up, producers or a mirror's fetches are throttled (`partitions/disk_throttle.py`).
 
-Only at `tierd.disk.reserve.bytes` are writes refused (`storage/fs/disk_reserve.py`). The steps continue there, so
-writes resume after an outage. If the reserve is used up too, the ballast is released (`storage/fs/data_ballast.py`).
+Only at `tierd.disk.reserve.bytes` are writes refused (`storage/fs/disk_space.py`). The steps continue there, so
+writes resume after an outage. If the reserve is used up too, the ballast is released (`storage/fs/ballast.py`).
 No step deletes a record without a confirmed copy.
 
 Other files may keep a directory low for good. Steps 3 and 4 therefore go by shares of the *usable* space, which is what
@@ -19,21 +19,22 @@ would be free above the reserve after all uploads and evictions, and do not try 
 
 import asyncio
 import logging
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass
 
+from tierd.base.clock_guard import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.maintenance.space_policy import plan_rolls
 from tierd.broker.partitions.data_dirs import DataDir, LowSpace
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.storage.fs.data_ballast import DataBallast
-from tierd.storage.fs.disk_reserve import is_low_on_space
-from tierd.storage.fs.disk_space import DiskSpace
+from tierd.config.topic_settings import KIB, MIB
+from tierd.storage.fs.ballast import DataBallast
+from tierd.storage.fs.disk_space import DiskSpace, is_low_on_space
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.view import SegmentView
+from tierd.storage.retention import SegmentRemoval, plan_total_retention
+from tierd.storage.view import PartitionView, SegmentView
 
 log = logging.getLogger(__name__)
 
@@ -185,3 +186,47 @@ def _iter_pending_segments(partition: Partition, now_ms: int) -> Iterator[Segmen
         if is_delayed or segment.next_base > partition.log.uploadable_end:
             return
         yield segment
+
+
+# --- Decides which active segments are rolled to free disk space. No I/O.
+MIN_ROLL_BYTES = MIB
+_SMALL_ROLL_BYTES = 64 * KIB
+_SMALL_TOTAL_BYTES = 16 * MIB
+"""Segments down to `_SMALL_ROLL_BYTES` are rolled if the active ones have this much together."""
+_ACTIVE_DIVISOR = 4
+"""Active segments may keep a quarter of the usable space."""
+_TARGET_FACTOR = 2
+"""No more is rolled than brings the free space to this many times the threshold."""
+
+
+def plan_rolls[Key](
+    active_sizes: Mapping[Key, int], *, free_bytes: int, closed_bytes: int, reserve_bytes: int, evict_bytes: int
+) -> list[Key]:
+    """Return the active segments to roll, largest first. *closed_bytes* will be freed without a roll."""
+    active_bytes = sum(active_sizes.values())
+    expected_free_bytes = free_bytes + closed_bytes
+    usable_bytes = expected_free_bytes + active_bytes - reserve_bytes
+    excess_bytes = active_bytes - usable_bytes // _ACTIVE_DIVISOR
+    needed_bytes = min(excess_bytes, _TARGET_FACTOR * evict_bytes - expected_free_bytes)
+    do_small_segments_help = min(active_bytes, usable_bytes) >= _SMALL_TOTAL_BYTES
+    min_bytes = _SMALL_ROLL_BYTES if do_small_segments_help else MIN_ROLL_BYTES
+    selected = []
+    for key in sorted(active_sizes, key=active_sizes.__getitem__, reverse=True):
+        if needed_bytes <= 0 or active_sizes[key] < min_bytes:
+            break
+        selected.append(key)
+        needed_bytes -= active_sizes[key]
+    return selected
+
+
+# --- Retention for partitions without remote storage. That of the others is in `tierd.tiering.retention`.
+def expired_segments(
+    view: PartitionView, now_ms: int, until_ms: int | None = None, verdict: ClockVerdict = TRUSTED_CLOCK
+) -> list[SegmentRemoval]:
+    """Return the oldest segments that exceed retention; as in Kafka, even those above the last stable offset."""
+    return plan_total_retention(view, (), now_ms=now_ms, until_ms=until_ms, below=view.log_end, verdict=verdict)
+
+
+def log_start_after_retention(view: PartitionView, now_ms: int, verdict: ClockVerdict = TRUSTED_CLOCK) -> int:
+    expired = expired_segments(view, now_ms, verdict=verdict)
+    return expired[-1].segment.next_base if expired else view.log_start

@@ -9,19 +9,22 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import uncovered
+from tierd.base.retry import Backoff
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
-from tierd.broker.maintenance.sole_copies import quarantine_sole_copies
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.topic_changes import RevisedConfig
 from tierd.config.topic_definitions import TopicConfigError
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition, TopicOrigin
+from tierd.remote.format.views import Claim, ClaimState, RemotePartition, TopicOrigin
 from tierd.storage.errors import StorageFailed
+from tierd.storage.format.file_names import log_file
+from tierd.storage.log.remote_seed import quarantine_from
+from tierd.storage.state.quarantine import Quarantine
 
 log = logging.getLogger(__name__)
 
@@ -231,3 +234,16 @@ def _eviction_steps(partition: Partition, local_start: int) -> list[int]:
         return [local_start]  # An unreadable segment must not prevent the eviction of others.
     ends = [segment.next_base for segment in closed[_SEGMENTS_PER_YIELD - 1 :: _SEGMENTS_PER_YIELD]]
     return [*(end for end in ends if end < local_start), local_start]
+
+
+# --- Keeps local records that the bucket records as lost, because another host lost them before their upload.
+async def quarantine_sole_copies(partition: Partition, quarantine: Quarantine, stop: int) -> None:
+    """Copy such records from the closed segments below *stop*, before their eviction. Raises DiskFull, OSError."""
+    recorded = () if partition.remote is None else partition.remote.never_uploaded
+    for first, end in (span for lost in recorded for span in uncovered(partition.log.gaps, *lost)):
+        for segment in partition.log.closed():
+            if segment.size_bytes and segment.base < end and first < segment.next_base <= stop:
+                path = partition.log.directory / log_file(segment.base)
+                await asyncio.to_thread(quarantine_from, quarantine, partition.name, path, segment.size_bytes, first)
+                fields = {"partition": str(partition), "start": first, "stop": end}
+                log.warning("quarantined local records that the bucket records as lost", extra=fields)

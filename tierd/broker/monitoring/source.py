@@ -8,16 +8,21 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
-from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import PartitionId
-from tierd.base.shell_command import format_topic_command
-from tierd.base.text import printable
+from tierd.base.retry import GracePeriods
+from tierd.base.text import format_topic_command, printable
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.views import Waiting, WaitReason
-from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.remote.format.views import Waiting, WaitReason
+from tierd.status.mirror_progress import (
+    Backlog,
+    FetchState,
+    MirrorProgress,
+    PartitionProgress,
+    SourceRetention,
+    find_expiry_risk,
+)
 from tierd.status.problems import Problem, ProblemKind
-from tierd.status.source_expiry import Backlog, SourceRetention, find_expiry_risk
 
 RetentionReader = Callable[[Collection[str]], Awaitable[Mapping[str, SourceRetention]]]
 """Returns the retention of those topics that the source describes. It does not raise."""

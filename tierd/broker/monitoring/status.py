@@ -16,7 +16,7 @@ from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.remote.status.views import RemotePartition, RemoteStatus, Waiting, WaitReason
+from tierd.remote.format.views import RemotePartition, RemoteStatus, Waiting, WaitReason
 from tierd.status.document import (
     TIERER_WAIT_S,
     BrokerStatus,
@@ -26,7 +26,7 @@ from tierd.status.document import (
     WaitingRow,
     create_partition_row,
 )
-from tierd.status.outage import Outage, describe_detail
+from tierd.status.problems import Outage, describe_detail
 from tierd.storage.external.followed_log import FollowedLog
 
 NO_BUCKET = Waiting(WaitReason.UNTIERED, "tierd runs without a bucket")

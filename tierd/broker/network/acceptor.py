@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from tierd.base.errors import StartRefused, TierdError
-from tierd.broker.network.sasl.listener_config import SaslListenerConfig
-from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.broker.network.sasl.authenticator import SaslListenerConfig
+from tierd.broker.network.tls import TlsListenerConfig
 from tierd.config.location_types import HostPort
 
 log = logging.getLogger(__name__)

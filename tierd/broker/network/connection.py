@@ -17,12 +17,10 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from tierd.base.session import Session
-from tierd.broker.network.receiver import Receiver, ReceiveResult
-from tierd.broker.network.request_memory import RequestMemoryPool
+from tierd.broker.network.receiver import Receiver, ReceiveResult, RequestMemoryPool
 from tierd.broker.network.sender import ReadFailed, Reply, Sender, SendResult, release
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import BadFrame
-from tierd.wire.produce_fast_path import ProduceTemplateCache
+from tierd.protocol.codes import ApiKey, BadFrame
+from tierd.protocol.produce import ProduceTemplateCache
 
 log = logging.getLogger(__name__)
 

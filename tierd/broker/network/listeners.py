@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.broker.common.audit_log import Auditor, LogRateLimiter
-from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.network.acceptor import ListenerSecurity
-from tierd.broker.network.sasl.credential_store import CredentialStore
-from tierd.broker.network.sasl.listener_config import SaslListenerConfig, load_token_validator
+from tierd.broker.network.sasl.authenticator import SaslListenerConfig, load_token_validator
+from tierd.broker.network.sasl.scram import CredentialStore
 from tierd.broker.network.server import Server
-from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.broker.network.tls import TlsListenerConfig
 from tierd.config.listeners import Endpoint
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.problems import Refusal
-from tierd.config.safety import UNPROTECTED, Protection, find_refused_listeners
-from tierd.remote.s3.credential_reloader import CredentialReloader
+from tierd.config.validation import UNPROTECTED, Protection, find_refused_listeners
+from tierd.remote.stores.s3.credential_reloader import CredentialReloader
 
 if TYPE_CHECKING:
     from tierd.broker.network.sasl.oauthbearer import TokenValidator

@@ -4,31 +4,80 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Executor
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tierd.base import fd_limits
 from tierd.base.clock import Clock
 from tierd.base.session import Principal, Session
 from tierd.broker.common.audit_log import Auditor
-from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.network.acceptor import PLAIN, Acceptor, ListenerSecurity
 from tierd.broker.network.connection import Connection, FrameHandler, Sock
+from tierd.broker.network.receiver import RequestMemoryPool
 from tierd.broker.network.rejections import ConnectionsPerIp, RejectionLog
-from tierd.broker.network.request_memory import RequestMemoryPool
-from tierd.broker.network.sasl.authenticator import SaslAuthenticator
-from tierd.broker.network.sasl.listener_config import SaslListenerConfig
+from tierd.broker.network.sasl.authenticator import SaslAuthenticator, SaslListenerConfig
 from tierd.broker.network.sender import ReadFailed
-from tierd.broker.network.slow_requests import PendingRequest, SlowRequestLog
-from tierd.broker.network.tls.connection import TlsConnection, TlsSocket
-from tierd.broker.network.tls.handshakes import HandshakeRunner, describe_failure, is_certificate_error
+from tierd.broker.network.tls import HandshakeRunner, TlsConnection, TlsSocket, describe_failure, is_certificate_error
 from tierd.config.listeners import Listener
-from tierd.wire.errors import BadFrame
+from tierd.protocol.codes import ApiKey, BadFrame
 
 log = logging.getLogger(__name__)
 
+# --- Logs requests that take unexpectedly long, with the place in the broker where they are waiting.
+# The wait may be legitimate (a slow disk, a batch with very many records) and is never cut short, but a hanging client
+# should always have an explanation in the log. Fetch, JoinGroup and SyncGroup wait by design and are ignored.
+SLOW_REQUEST_S: Final = 10.0
+"""Logged after this time, and again whenever the longest wait at the same place has doubled."""
+_BLOCKING_APIS: Final = frozenset({int(ApiKey.FETCH), int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP)})
+_MAX_CHAIN_LENGTH: Final = 8
+
+
+class PendingRequest(NamedTuple):
+    """A request in progress."""
+
+    api_key: int | None
+    """None if the client has not authenticated yet."""
+    elapsed_s: float
+    coroutine: object
+
+
+class SlowRequestLog:
+    """Logs slow requests, and logs them again each time their wait has doubled. Event loop thread only."""
+
+    def __init__(self) -> None:
+        self._next_s: dict[tuple[str, str], float] = {}
+
+    def report(self, requests: Iterable[PendingRequest]) -> None:
+        """Take all requests in progress, and log one line for each API and place with slow requests."""
+        found: dict[tuple[str, str], list[float]] = {}
+        for request in requests:
+            if request.elapsed_s >= SLOW_REQUEST_S and request.api_key not in _BLOCKING_APIS:
+                name = "?" if request.api_key is None else ApiKey(request.api_key).name
+                found.setdefault((name, describe_await_chain(request.coroutine)), []).append(request.elapsed_s)
+        self._next_s = {kind: self._next_s.get(kind, 0.0) for kind in found}
+        for kind, seconds in found.items():
+            longest_s = max(seconds)
+            if longest_s >= self._next_s[kind]:
+                self._next_s[kind] = 2 * longest_s
+                fields = {"api": kind[0], "requests": len(seconds), "longest_s": round(longest_s), "at": kind[1]}
+                log.warning("requests are slow to complete", extra=fields)
+
+
+def describe_await_chain(coroutine: object) -> str:
+    """Return the names of the coroutines that *coroutine* is awaiting, outermost first and starting with itself."""
+    names: list[str] = []
+    step: Any = coroutine
+    while step is not None and len(names) < _MAX_CHAIN_LENGTH:
+        if (code := getattr(step, "cr_code", None)) is not None:
+            names.append(code.co_qualname)
+        step = getattr(step, "cr_await", None)
+    return ", ".join(names)
+
+
+# --- server
 SWEEP_S = 5.0
 CONNECTIONS_PER_YIELD = 500
 AUTHENTICATION_TIMEOUT_MS = 30_000

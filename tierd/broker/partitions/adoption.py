@@ -4,16 +4,21 @@ Adding such a topic to the registry is called adopting it.
 """
 
 import logging
+import struct
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
-from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.errors import CorruptFile, StartRefused, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.broker.common.ports import partition_of
 from tierd.broker.partitions.data_dirs import DataDirs
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.storage.format.batch_header import HEADER_BYTES
-from tierd.storage.format.checkpoint_files import read_checkpoint
 from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT, Mark, Suffix, parse_segment_file
+from tierd.storage.format.metadata_files import read_checkpoint
+from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 
@@ -155,3 +160,31 @@ def topics_without_id(
             placeholder_id = next(iter(logs.values())).topic_id
             row = TopicRow(id=placeholder_id, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True)
             yield row, logs
+
+
+# --- Finds the partition count of an internal topic that the registry does not have.
+# Its last partitions may be lost, or on another Kafka broker. With a wrong count, the coordinators would look for each
+# group and transactional id in the wrong partition.
+_SAMPLED_BATCHES = 100
+_KEY_PREFIX = struct.Struct(">hH")
+"""Every key begins with its type, and the length of the group id or transactional id that follows."""
+
+
+def infer_partition_count(logs: Mapping[int, Log], configured: int, *, has_empty_disk: bool) -> int:
+    """Return the most likely count with which the ids in *logs* hash to their partitions. Blocking."""
+    least = max(logs) + 1
+    may_be_incomplete = len(logs) < least or has_empty_disk
+    ids = {(name, number) for number, local_log in logs.items() for name in _sample_ids(local_log)}
+    preferred = max(configured, least) if may_be_incomplete else least
+    candidates = (preferred, *range(least, least + configured))
+    fitting = (count for count in candidates if all(partition_of(name, count) == number for name, number in ids))
+    return next(fitting, least)
+
+
+def _sample_ids(local_log: Log) -> Iterator[str]:
+    with suppress(TierdError, OSError, struct.error, UnicodeDecodeError):  # the coordinator reports a corrupt log
+        for header, batch in islice(local_log.batches(local_log.local_start), _SAMPLED_BATCHES):
+            record = None if header.control else next(iter_records(batch, header, str(local_log.name)), None)
+            if record is not None and record.key is not None:
+                _, length = _KEY_PREFIX.unpack_from(record.key)
+                yield bytes(record.key[_KEY_PREFIX.size :][:length]).decode()

@@ -29,18 +29,16 @@ See also "Durability" in storage/ENGINE.md.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.broker.common.coordinator_ports import ApiError
-from tierd.broker.common.cut_listener import CutDemands, CutListener
-from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.partitions.bucket_support import probe_conditional_writes
+from tierd.broker.common.ports import ApiError, CutDemands, CutListener, RemoteTier, is_fenced
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.views import ClaimState
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.views import ClaimState
 
 STALLED_MS = 10_000
 """A partition that has waited for the bucket this long refuses acks=all, so that retries do not fill its log."""
@@ -251,3 +249,23 @@ class BucketCommitter(CutListener):
                 if partition.log.confirmed_end >= end or self._find_failure(partition) is not None:
                     del ends[partition]
         self._waiting_since_ms = {partition: self._waiting_since_ms[partition] for partition in self._wanted_ends}
+
+
+# --- Checks whether the object store can provide `tierd.acks.durability=bucket`. `TopicDefaults` checks the settings.
+_PROBE_TIMEOUT_S = 10.0
+
+
+async def probe_conditional_writes(partitions: PartitionManager, tier: RemoteTier) -> bool:
+    """Return whether the store has them. If not, the setting is refused from now on. Raise TierdError."""
+    if await tier.has_conditional_writes():
+        return True
+    partitions.defaults = replace(partitions.defaults, has_conditional_writes=False)
+    return False
+
+
+async def try_probe(partitions: PartitionManager, tier: RemoteTier | None) -> None:
+    """Probe the store if it responds. Otherwise `BucketCommitter` does so before it acknowledges anything."""
+    if tier is not None:
+        with suppress(TierdError, TimeoutError):
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                await probe_conditional_writes(partitions, tier)

@@ -1,16 +1,212 @@
 """The data directories: which are online, why the others are offline, and where new partitions are placed."""
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Any
 
-from tierd.base.errors import TierdError
-from tierd.storage.fs.disk_reserve import WriteRefusal
-from tierd.storage.fs.disk_space import DiskSpace, measure_disk_space
+from tierd.base.errors import StartRefused, TierdError
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.broker.partitions.registry import MoveRow, Registry
+from tierd.storage.format import file_names
+from tierd.storage.fs.disk_space import DiskSpace, WriteRefusal, measure_disk_space
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 
+log = logging.getLogger(__name__)
 
+# --- Tracks the partitions that are unavailable because their data directory is offline.
+# The topic database (the registry) stores the data directory of every partition. If a directory cannot be opened at
+# startup, its partitions are therefore reported as offline instead of being recreated empty.
+NO_DIRECTORY = ""
+"""The placement of partitions whose directory was declared lost. They are recreated at startup."""
+
+
+class OfflinePartitions:
+    """The set of offline partitions. Event loop thread only, except for the callback that `watch` installs."""
+
+    def __init__(self, registry: Registry, data_dirs: DataDirs) -> None:
+        self._registry = registry
+        self._data_dirs = data_dirs
+        self._offline: dict[PartitionId, OfflinePartition] = {}
+        self._placements: dict[PartitionId, str] = {}
+        self._hidden: dict[PartitionId, DataDir] = {}
+        self.unfinished: list[tuple[PartitionId, DataDir]] = []
+        """The partition and target of each move to restart. Set by `recover_moves`."""
+
+    def __iter__(self) -> Iterator[tuple[PartitionId, OfflinePartition]]:
+        return iter(list(self._offline.items()))
+
+    def get(self, part: PartitionId) -> OfflinePartition | None:
+        return self._offline.get(part)
+
+    def add(self, part: PartitionId, data_dir: DataDir | None, log: Log | None) -> OfflinePartition:
+        found = self._offline[part] = OfflinePartition(data_dir, log)
+        return found
+
+    def forget(self, part: PartitionId) -> None:
+        """Stop tracking an offline partition whose topic was deleted. The next startup that finds its files removes
+        them."""
+        self._offline.pop(part, None)
+
+    def recover_moves(self) -> None:
+        """Finish or undo interrupted moves. Raise OSError, or StartRefused if a partition is in two directories."""
+        recovery = recover_interrupted_moves(self._registry, self._data_dirs)
+        self._hidden, self.unfinished = recovery.hidden, recovery.to_restart
+        check_duplicate_partitions(self._data_dirs)
+        self._placements = self._registry.placements()
+
+    def is_authoritative(self, part: PartitionId) -> bool:
+        """Return False for a copy that may be stale because the other copy is in an offline directory."""
+        return part not in self._hidden
+
+    def find_offline(self, part: PartitionId) -> OfflinePartition | None:
+        """Register a partition that was not found as offline, if it is or may be in an offline directory."""
+        data_dir, is_offline = self._locate(part)
+        return self.add(part, data_dir, None) if is_offline else None
+
+    def _locate(self, part: PartitionId) -> tuple[DataDir | None, bool]:
+        if part in self._hidden:
+            return self._hidden[part], True
+        offline: Sequence[DataDir] = self._data_dirs.offline
+        if part in self._placements:
+            data_dir = self._data_dirs.by_id(self._placements[part])
+            if data_dir is not None:
+                return data_dir, not data_dir.online
+            offline = [other for other in offline if other.id is None]
+        return (offline[0] if len(offline) == 1 else None), bool(offline)
+
+    def has_placement(self, part: PartitionId) -> bool:
+        """Return whether the partition has had a directory. Otherwise its creation was interrupted."""
+        return part in self._placements
+
+    def is_lost(self, part: PartitionId, *, tiered: bool) -> bool:
+        """Return whether a missing partition must be recreated: its directory was declared lost, or it is *tiered* and
+        has vanished from an online directory. The bucket then determines its next offset."""
+        placement = self._placements.get(part)
+        if tiered and placement is not None and placement != NO_DIRECTORY:
+            log.error("partition directory is missing", extra={"partition": str(part), "directory": placement})
+        return placement == NO_DIRECTORY or (tiered and placement is not None)
+
+    def save_placements(self, parts: Iterable[tuple[PartitionId, Log]]) -> None:
+        """Record the data directory of each partition in the registry, and remove the entries that no longer apply."""
+        current = {part: self._data_dirs.of(found).id or "" for part, found in parts}
+        self._registry.place({part: dir_id for part, dir_id in current.items() if self._placements.get(part) != dir_id})
+        lost = [part for part in self._placements if part not in current and part not in self._offline]
+        self._registry.unplace(part for part in lost if self._is_online(self._placements[part]))
+        self._placements = {}
+
+    def _is_online(self, directory_id: str) -> bool:
+        data_dir = self._data_dirs.by_id(directory_id)
+        return data_dir is not None and data_dir.online
+
+    def watch(self, call: Callable[[Callable[[], None]], Any], failed: Callable[[DataDir], None]) -> None:
+        """Call *failed* on the event loop for every directory that has failed or fails later. *call* schedules a
+        function on the loop from any thread."""
+        for data_dir in self._data_dirs:
+            if data_dir.directory is None:
+                continue
+            health = data_dir.directory.health
+            health.on_failure = partial(call, partial(failed, data_dir))
+            if health.reason is not None:
+                failed(data_dir)
+
+    def unwatch(self) -> None:
+        """Remove the callbacks before the event loop closes."""
+        for data_dir in self._data_dirs:
+            if data_dir.directory is not None:
+                data_dir.directory.health.on_failure = None
+
+
+# --- Decides at startup which copy of a partition is authoritative after an interrupted move between data directories.
+# The move's row in the topic database decides. The source is authoritative until `swapped` is set and the target's copy
+# has been renamed; the other copy is deleted. A copy is not served if the other is in an offline directory, as it may
+# be stale.
+@dataclass(slots=True)
+class MoveRecovery:
+    """What remains to be done about the interrupted moves."""
+
+    to_restart: list[tuple[PartitionId, DataDir]] = field(default_factory=list)
+    """The partition and target of each move to restart."""
+    hidden: dict[PartitionId, DataDir] = field(default_factory=dict)
+    """Partitions that must not be served although a copy exists, each with its authoritative, offline directory."""
+
+
+def recover_interrupted_moves(registry: Registry, data_dirs: DataDirs) -> MoveRecovery:
+    """Finish or undo each move that the registry lists. Raise OSError."""
+    recovery = MoveRecovery()
+    for row in registry.moves():
+        source, target = data_dirs.by_id(row.source), data_dirs.by_id(row.target)
+        if source is None or target is None:
+            log.warning("dropping a move whose data directory is no longer configured", extra={"move": str(row)})
+            registry.end_move(row.part)
+        else:
+            _recover_move(registry, row, source, target, recovery)
+    return recovery
+
+
+def _recover_move(registry: Registry, row: MoveRow, source: DataDir, target: DataDir, recovery: MoveRecovery) -> None:
+    in_source, in_target = _find(source, row.part), _find(target, row.part)
+    log.info("recovering a move", extra={"partition": row.folder, "from": source.path, "to": target.path})
+    both_online = source.online and target.online
+    if row.swapped and (in_target is not None or not target.online):
+        _keep_only(target, source, in_source, row, recovery)
+    elif source.online and in_source is None and in_target is not None:
+        log.warning("the source of a move is missing; using the target copy", extra={"partition": in_target})
+    else:
+        _keep_only(source, target, in_target, row, recovery)
+        if both_online and target.directory is not None:
+            target.directory.discard(_name(row), row.folder)
+            if in_source is not None:
+                recovery.to_restart.append((row.part, target))
+    if both_online:
+        registry.end_move(row.part)
+
+
+def _keep_only(
+    authoritative: DataDir, other: DataDir, copy: TopicPartition | None, row: MoveRow, recovery: MoveRecovery
+) -> None:
+    """Delete the *copy* in *other*. If the authoritative directory is offline, mark the partition offline instead."""
+    if not authoritative.online:
+        recovery.hidden[row.part] = authoritative
+    elif copy is not None:
+        _drop(other, copy)
+
+
+def _find(data_dir: DataDir, part: PartitionId) -> TopicPartition | None:
+    if data_dir.directory is None or not data_dir.online:
+        return None
+    for name, found in data_dir.directory.logs.items():
+        if name.partition == part.partition and found.topic_id == part.topic_id:
+            return name
+    return None
+
+
+def _drop(data_dir: DataDir, name: TopicPartition | None) -> None:
+    if name is not None and data_dir.directory is not None:
+        log.warning("deleting the stale copy of a move", extra={"partition": name, "in": data_dir.path})
+        data_dir.directory.remove(name)
+
+
+def _name(row: MoveRow) -> TopicPartition:
+    found = file_names.parse_marked_directory(row.folder)
+    assert found is not None
+    return TopicPartition(found.topic, found.partition)
+
+
+def check_duplicate_partitions(data_dirs: DataDirs) -> None:
+    """Raise StartRefused if a partition exists in two data directories, because either copy could be the valid one."""
+    found: dict[TopicPartition, DataDir] = {}
+    for data_dir in data_dirs:
+        for name in data_dir.directory.logs if data_dir.directory is not None and data_dir.online else ():
+            if name in found:
+                raise StartRefused(f"{name} is in {found[name].path} and in {data_dir.path}; move the stale copy away")
+            found[name] = data_dir
+
+
+# --- data dirs
 @dataclass(frozen=True, slots=True)
 class LowSpace:
     """The last scan of a directory that is low on space or inodes (see `maintenance/space_keeper.py`)."""

@@ -10,8 +10,7 @@ from typing import Final
 from tierd.base.clock import Clock
 from tierd.broker.partitions.data_dirs import DataDir, DataDirs, LowSpace
 from tierd.broker.partitions.partition import Partition
-from tierd.storage.fs.disk_reserve import is_low_on_space
-from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace
+from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace, is_low_on_space
 
 MAX_DELAY_MS: Final = 1000
 MIN_DELAY_MS: Final = 20

@@ -14,37 +14,41 @@ from tierd.broker.partitions.adoption import (
     check_duplicate_topic_ids,
     check_unregistered_partitions,
     checkpointed_partitions,
+    infer_partition_count,
     log_nonzero_starts,
     topics_without_id,
 )
-from tierd.broker.partitions.create_delete import LogCreation, LogRemoval, create_log, plan_removal
-from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartition
-from tierd.broker.partitions.gap_resolver import GapResolver
-from tierd.broker.partitions.internal_partition_count import infer_partition_count
-from tierd.broker.partitions.log_start_offsets import LogStartUpdater
+from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartition, OfflinePartitions
 from tierd.broker.partitions.log_startup import (
     UNCORRECTED,
+    GapResolver,
     LogCorrection,
     begin_partition,
     check_tiering_not_disabled,
     defer_startup,
     is_behind_remote,
 )
-from tierd.broker.partitions.offline import OfflinePartitions
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.partitions.repair_log import RepairLog
-from tierd.broker.partitions.topic_changes import TopicChangeQueue
-from tierd.config.setting_revisions import RevisedConfig
+from tierd.broker.partitions.topic_changes import (
+    LogCreation,
+    LogRemoval,
+    LogStartUpdater,
+    TopicChangeQueue,
+    create_log,
+    plan_removal,
+)
+from tierd.config.topic_changes import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.status.views import ClaimState, RemotePartition
-from tierd.remote.transfer.concurrent_tasks import run_concurrently
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.views import ClaimState, RemotePartition
+from tierd.remote.transfer.scheduler import run_concurrently
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 

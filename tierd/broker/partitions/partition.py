@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from tierd.base.errors import CorruptFile, TierdError
@@ -11,17 +11,14 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import uncovered
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.partitions.corrupt_reads import CorruptReads
-from tierd.broker.partitions.frozen_read import FrozenRead
-from tierd.broker.partitions.unanswered_reads import UnansweredReads
-from tierd.remote.status.views import RemotePartition
+from tierd.remote.format.views import RemotePartition
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.log.log import Log
 from tierd.storage.view import PartitionView, SegmentView
 
-_SEGMENTS_PER_YIELD = 16
-
 log = logging.getLogger(__name__)
+
+_SEGMENTS_PER_YIELD = 16
 
 
 class IdleReader(Protocol):
@@ -259,3 +256,107 @@ class Partition:
     @property
     def copied_to(self) -> int | None:
         return None if self.remote is None else self.remote.copied_to
+
+
+# --- The reads of a partition that have found corrupt data. Event loop thread only.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CorruptRead:
+    """What is needed to repeat a read. It counts as a problem until that succeeds; see `UnreadableMonitor`."""
+
+    offset: int
+    max_bytes: int
+    committed: bool
+    is_remote: bool
+    """Whether the corrupt data is in the bucket, and not in a local file."""
+    detail: str
+
+
+class CorruptReads:
+    """One read for each damaged place, so that the repair of one does not hide another. The oldest comes first."""
+
+    __slots__ = ("_reads",)
+
+    def __init__(self) -> None:
+        self._reads: dict[tuple[str, int], CorruptRead] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._reads)
+
+    def __iter__(self) -> Iterator[CorruptRead]:
+        return iter(list(self._reads.values()))
+
+    def add(self, error: CorruptFile, *, offset: int, max_bytes: int, committed: bool, is_remote: bool) -> None:
+        self._reads[error.where, error.position] = CorruptRead(
+            offset=offset, max_bytes=max_bytes, committed=committed, is_remote=is_remote, detail=str(error)
+        )
+
+    def update(self, read: CorruptRead, error: CorruptFile) -> None:
+        """Note that *read* has failed again with *error*, which may name another place."""
+        self.remove(read)
+        self._reads = {(error.where, error.position): replace(read, detail=str(error))} | self._reads
+
+    def remove(self, read: CorruptRead) -> None:
+        self._reads = {place: other for place, other in self._reads.items() if other is not read}
+
+    def note_remote_success(self, offset: int, *, committed: bool) -> None:
+        """Forget the reads that this one has repeated. Only one with *committed* uses the transaction indexes."""
+        for read in self:
+            if read.is_remote and read.offset == offset and (committed or not read.committed):
+                self.remove(read)
+
+    def find_first(self, log_start: int) -> CorruptRead | None:
+        """Return the read to report. A local file can outlast the offset from which a read has reached it."""
+        return next((read for read in self if read.offset >= log_start or not read.is_remote), None)
+
+
+# --- A consumer's failed read of a segment in an archive storage class. No I/O.
+_REPORT_MS = 300_000
+"""Kafka's default `max.poll.interval.ms`. A consumer that still needs the offset tries again within this time."""
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenRead:
+    """The segment is intact, so unlike damage, it is a problem only while a consumer waits for it."""
+
+    offset: int
+    detail: str
+    failed_ms: int
+    """A monotonic time."""
+
+    def is_recent(self, now_ms: int) -> bool:
+        return now_ms - self.failed_ms <= _REPORT_MS
+
+
+# --- Decides whether the remote reads of a partition are failing or only slow. No I/O.
+REMOTE_UNAVAILABLE_MS = 30_000
+"""After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
+
+
+class UnansweredReads:
+    """The remote reads of a partition since the last one that was answered. Times are monotonic."""
+
+    __slots__ = ("_attempt_ms", "_has_failed", "_last_download_ms", "_since_ms")
+
+    def __init__(self, now_ms: int, last_download_ms: Callable[[], int]) -> None:
+        """*last_download_ms* returns when data last arrived from the bucket, for any partition."""
+        self._since_ms = self._attempt_ms = now_ms
+        self._last_download_ms = last_download_ms
+        self._has_failed = False
+
+    def record_attempt(self, now_ms: int) -> None:
+        if now_ms - self._attempt_ms > REMOTE_UNAVAILABLE_MS:  # An old failure says nothing about the present.
+            self._since_ms = now_ms
+            self._has_failed = False
+        self._attempt_ms = now_ms
+
+    def record_failure(self) -> None:
+        self._has_failed = True
+
+    def is_unavailable(self, now_ms: int) -> bool:
+        """Return whether reads have failed for 30 s or nothing has arrived for 30 s, with a recent attempt.
+
+        A read that waits for its share of the bandwidth is not unanswered, however long that takes.
+        """
+        if now_ms - self._attempt_ms > REMOTE_UNAVAILABLE_MS or now_ms - self._since_ms <= REMOTE_UNAVAILABLE_MS:
+            return False
+        return self._has_failed or now_ms - self._last_download_ms() > REMOTE_UNAVAILABLE_MS

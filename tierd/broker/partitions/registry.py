@@ -18,10 +18,10 @@ from typing import Any
 from tierd.base.errors import StartRefused
 from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.config.setting_revisions import RevisedConfig, Revisions
+from tierd.config.topic_changes import RevisedConfig, Revisions
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
+from tierd.remote.format.acl_quota_files import AclRow, QuotaRow
 from tierd.storage.fs.database import (
     DatabaseDamaged,
     open_database,

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import TopicPartition
-from tierd.base.shell_command import format_topic_command
+from tierd.base.text import format_topic_command
 from tierd.broker.partitions.registry import Registry
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_settings import DAY_MS

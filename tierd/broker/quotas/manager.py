@@ -1,25 +1,115 @@
 """The client quota manager: persists quotas, tracks usage and computes throttle times."""
 
 import asyncio
+import json
+import logging
+import math
+from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Final
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Final
 
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError
+from tierd.base.errors import DiskFull, TierdError
 from tierd.base.session import Session
+from tierd.broker.common.handler_types import ControlHandler
+from tierd.broker.common.ports import ApiError, Fields
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.registry import Registry
-from tierd.broker.quotas.entities import (
-    ClientQuota,
-    Entity,
-    Limits,
-    QuotaType,
-    decode_entity,
-    encode_entity,
-    resolve_quota,
-)
-from tierd.broker.quotas.rates import SampledRate, TokenBucket
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import RequestHeader
 
+log = logging.getLogger(__name__)
+
+# --- Quota entities (users, client ids, pairs of both, and their defaults) and the precedence among them.
+USER: Final = "user"
+CLIENT_ID: Final = "client-id"
+
+
+class QuotaType(StrEnum):
+    """The quota types. The values are Kafka's names, and are stored in the registry."""
+
+    PRODUCED = "producer_byte_rate"
+    FETCHED = "consumer_byte_rate"
+    REQUESTS = "request_percentage"
+    """Percentage of one thread's time."""
+    MUTATIONS = "controller_mutation_rate"
+    """Partitions created or deleted per second."""
+
+
+_INTEGER_KEYS: Final = frozenset({QuotaType.PRODUCED, QuotaType.FETCHED})
+
+Entity = tuple[tuple[str, str | None], ...]
+"""(entity type, name) pairs sorted by type. A name of None is the default entity of that type."""
+Limits = Mapping[Entity, Mapping[str, float]]
+
+
+def encode_entity(entity: Entity) -> str:
+    return json.dumps(dict(entity), sort_keys=True, ensure_ascii=False)
+
+
+def decode_entity(text: str) -> Entity:
+    return tuple(sorted(json.loads(text).items()))
+
+
+def validate_entity(entity: Entity) -> str | None:
+    """Return Kafka's error message if the entity is invalid, otherwise None."""
+    types = [kind for kind, _ in entity]
+    if not types:
+        return "Invalid empty client quota entity"
+    for kind, name in entity:
+        if kind not in (USER, CLIENT_ID):
+            return f"Unhandled client quota entity type: {kind}"
+        if name == "":
+            return f"Empty {kind} not supported"
+        if types.count(kind) > 1:
+            return f"Invalid client quota entity, duplicate entity entry {kind}"
+    return None
+
+
+def validate_value(key: str, value: float) -> str | None:
+    if key not in list(QuotaType):
+        return f"Invalid configuration key {key}"
+    if not value > 0:
+        return f"Quota {key} must be greater than 0"
+    if value > 2**63 - 1:
+        return f"Proposed value for {key} is too large for a LONG."
+    if key in _INTEGER_KEYS and value % 1.0 > 1e-6:
+        return f"{key} cannot be a fractional value."
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class ClientQuota:
+    """The quota that applies to a client. Clients with the same *scope* share it."""
+
+    per_s: float
+    scope: tuple[str | None, str | None]
+    """The (user, client id) whose usage is measured together. None matches any."""
+
+
+def resolve_quota(limits: Limits, key: QuotaType, user: str, client_id: str) -> ClientQuota | None:
+    """Return the most specific quota that applies to the client, in Kafka's order of precedence."""
+    both = user, client_id
+    order: tuple[tuple[Entity, tuple[str | None, str | None]], ...] = (
+        (((CLIENT_ID, client_id), (USER, user)), both),
+        (((CLIENT_ID, None), (USER, user)), both),
+        (((USER, user),), (user, None)),
+        (((CLIENT_ID, client_id), (USER, None)), both),
+        (((CLIENT_ID, None), (USER, None)), both),
+        (((USER, None),), (user, None)),
+        (((CLIENT_ID, client_id),), (None, client_id)),
+        (((CLIENT_ID, None),), (None, client_id)),
+    )
+    for entity, scope in order:
+        per_s = limits.get(entity, {}).get(key)
+        if per_s is not None:
+            return ClientQuota(per_s, scope)
+    return None
+
+
+# --- manager
 MAX_ENTITIES: Final = 20_000
 _MAX_CLIENTS: Final = 10_000
 """Maximum number of clients whose usage and resolved quotas are kept."""
@@ -163,3 +253,180 @@ class ClientQuotaManager:
         if len(self._rates) > _MAX_CLIENTS:
             self._rates.pop(next(iter(self._rates)))
         return rate
+
+
+# --- Rate measurement for quotas: Kafka's sampled sliding windows, and a token bucket.
+_MAX_THROTTLE_MS: Final = 2**31 - 1
+"""The largest throttle time that a response can carry. A tiny quota could produce a larger one."""
+
+
+class SampledRate:
+    """A rate over the last *number* windows of *window_ms* each. A window starts with its first sample."""
+
+    __slots__ = ("_kept_ms", "_min_span_ms", "_samples", "_total", "_window_ms")
+
+    def __init__(self, number: int, window_ms: int) -> None:
+        self._window_ms = window_ms
+        self._kept_ms = number * window_ms
+        self._min_span_ms = max(number - 1, 1) * window_ms
+        self._samples: deque[list[float]] = deque()
+        """The start time and total amount of each window."""
+        self._total = 0.0
+
+    def add(self, amount: float, max_per_s: float, now_ms: int) -> int:
+        """Record *amount*, and return the milliseconds until the rate falls to *max_per_s*, or 0 if it is within it."""
+        samples = self._samples
+        self._expire(now_ms - self._kept_ms)
+        if samples and now_ms - samples[-1][0] < self._window_ms:
+            samples[-1][1] += amount
+        else:
+            samples.append([now_ms, amount])
+        self._total += amount
+        return self._throttle_ms(max_per_s, now_ms)
+
+    def owed_ms(self, max_per_s: float, now_ms: int) -> int:
+        """Return the remaining throttle time without recording anything."""
+        self._expire(now_ms - self._kept_ms)
+        return self._throttle_ms(max_per_s, now_ms)
+
+    def _throttle_ms(self, max_per_s: float, now_ms: int) -> int:
+        if self._total * 1000 <= max_per_s * self._min_span_ms:
+            return 0
+        span_ms = max(now_ms - self._samples[0][0], self._min_span_ms)
+        rate = self._total * 1000 / span_ms
+        return math.ceil(min((rate - max_per_s) / max_per_s * span_ms, _MAX_THROTTLE_MS)) if rate > max_per_s else 0
+
+    def _expire(self, expired_ms: int) -> None:
+        samples = self._samples
+        while samples and samples[0][0] <= expired_ms:
+            self._total -= samples.popleft()[1]
+            if not samples:
+                self._total = 0.0  # discard accumulated rounding errors
+
+
+class TokenBucket:
+    """A token bucket that can go into debt: any amount may be taken while the balance is not negative."""
+
+    __slots__ = ("_tokens", "_updated_ms")
+
+    def __init__(self, capacity: float, now_ms: int) -> None:
+        self._tokens = capacity
+        self._updated_ms = now_ms
+
+    def take(self, amount: float, max_per_s: float, capacity: float, now_ms: int, *, strict: bool) -> bool:
+        """Take *amount* and return True. If *strict* and the bucket is in debt, take nothing and return False."""
+        gained = (now_ms - self._updated_ms) * max_per_s / 1000
+        self._tokens, self._updated_ms = min(self._tokens + gained, capacity), now_ms
+        if strict and self._tokens < 0:
+            return False
+        self._tokens -= amount
+        return True
+
+    def debt_ms(self, max_per_s: float, now_ms: int) -> int:
+        """Return the time until the bucket is out of debt."""
+        owed = -self._tokens * 1000 / max_per_s - (now_ms - self._updated_ms)
+        return max(math.ceil(min(owed, _MAX_THROTTLE_MS)), 0)
+
+
+# --- Handlers for DescribeClientQuotas and AlterClientQuotas.
+_EXACT, _DEFAULT, _ANY = range(3)
+_TYPES: Final = (USER, CLIENT_ID, "ip")
+"""tierd has no IP quotas, but accepts "ip" in filters because Kafka does."""
+
+
+class QuotaHandlers:
+    def __init__(self, quotas: ClientQuotaManager) -> None:
+        self._quotas = quotas
+
+    def table(self) -> dict[ApiKey, ControlHandler]:
+        return {ApiKey.DESCRIBE_CLIENT_QUOTAS: self.describe, ApiKey.ALTER_CLIENT_QUOTAS: self.alter}
+
+    async def describe(self, header: RequestHeader, request: Any) -> Fields:
+        try:
+            conditions = _parse_filter(request)
+        except ApiError as error:
+            return {"error_code": error.code, "error_message": str(error), "entries": None}
+        entries = [
+            {
+                "entity": [{"entity_type": kind, "entity_name": name} for kind, name in entity],
+                "values": [{"key": key, "value": value} for key, value in sorted(values.items())],
+            }
+            for entity, values in self._quotas.limits.items()
+            if _matches(dict(entity), conditions, strict=request.strict)
+        ]
+        return {"error_code": ErrorCode.NONE, "error_message": None, "entries": entries}
+
+    async def alter(self, header: RequestHeader, request: Any) -> Fields:
+        """Apply the valid entries atomically, and report an error for each invalid one."""
+        rows: list[tuple[Any, str | None]] = []
+        changes: list[Change] = []
+        seen: set[Entity] = set()
+        for entry in request.entries:
+            entity = _entity(entry)
+            reason = "Ignoring duplicate entity" if entity in seen else _validate_entry(entity, entry)
+            seen.add(entity)
+            rows.append((entry, reason))
+            if reason is None:
+                changes.append((entity, {op.key: None if op.remove else op.value for op in entry.ops}))
+        code, message = ErrorCode.NONE, None
+        try:
+            if not request.validate_only:
+                await self._quotas.change(changes)
+        except TooManyQuotas as error:
+            code, message = ErrorCode.POLICY_VIOLATION, str(error)
+        except (DiskFull, OSError) as error:
+            log.error("cannot alter quotas", extra={"why": str(error)})
+            code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
+        results = [
+            _entry_result(entry, code, message)
+            if reason is None
+            else _entry_result(entry, ErrorCode.INVALID_REQUEST, reason)
+            for entry, reason in rows
+        ]
+        return {"entries": results}
+
+
+def _parse_filter(request: Any) -> dict[str, tuple[int, str | None]]:
+    """Return the (match type, name) of each entity type in the filter. Raise ApiError if it is invalid."""
+    conditions: dict[str, tuple[int, str | None]] = {}
+    for row in request.components:
+        kind, mode, match = row.entity_type, row.match_type, row.match
+        if kind not in _TYPES:
+            code = ErrorCode.UNSUPPORTED_VERSION if kind else ErrorCode.INVALID_REQUEST
+            raise ApiError(code, f"Unsupported entity type {kind}" if kind else "Invalid empty entity type.")
+        if kind in conditions:
+            reason = f"Entity type {kind} cannot appear more than once in the filter."
+            raise ApiError(ErrorCode.INVALID_REQUEST, reason)
+        if mode not in (_EXACT, _DEFAULT, _ANY):
+            raise ApiError(ErrorCode.INVALID_REQUEST, f"Unknown match type {mode}")
+        if (match is None) is (mode == _EXACT):
+            raise ApiError(ErrorCode.INVALID_REQUEST, "An exact match needs a match string; others must not have one.")
+        conditions[kind] = mode, match
+    if "ip" in conditions and len(conditions) > 1:
+        reason = "IP filter component should not be used with user or clientId filter component."
+        raise ApiError(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {reason}")
+    return conditions
+
+
+def _matches(entity: dict[str, str | None], conditions: dict[str, tuple[int, str | None]], *, strict: bool) -> bool:
+    if strict and len(entity) != len(conditions):
+        return False
+    return all(kind in entity and (mode == _ANY or entity[kind] == match) for kind, (mode, match) in conditions.items())
+
+
+def _entity(entry: Any) -> Entity:
+    rows = [(row.entity_type, row.entity_name) for row in entry.entity]
+    return tuple(sorted(rows, key=lambda row: (row[0], row[1] or "")))
+
+
+def _validate_entry(entity: Entity, entry: Any) -> str | None:
+    keys = [op.key for op in entry.ops]
+    if len(set(keys)) != len(keys):
+        return "Duplicate quota key"
+    value_errors = (validate_value(op.key, op.value) for op in entry.ops if not op.remove)
+    return validate_entity(entity) or next(filter(None, value_errors), None)
+
+
+def _entry_result(entry: Any, code: ErrorCode, message: str | None) -> Fields:
+    entity = [{"entity_type": row.entity_type, "entity_name": row.entity_name} for row in entry.entity]
+    return {"error_code": code, "error_message": message, "entity": entity}

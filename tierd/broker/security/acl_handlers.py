@@ -1,23 +1,28 @@
-"""Handlers for DescribeAcls, CreateAcls and DeleteAcls."""
+"""Handlers for the ACL APIs, and the backup of ACLs and quotas to the bucket."""
 
 import asyncio
 import logging
 from collections.abc import Iterable
 from itertools import groupby
-from typing import Any
+from typing import Any, Final, Protocol
 
-from tierd.base.errors import DiskFull
-from tierd.broker.common.coordinator_ports import Fields
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.broker.common.handler_types import ControlHandler
+from tierd.broker.common.ports import Fields
+from tierd.broker.common.tasks import ClaimedStore, PeriodicBackup
+from tierd.broker.partitions.registry import Registry
 from tierd.broker.security.acl_binding import AclBinding, AclFilter
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
-from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation, PatternType, PermissionType, ResourceType
+from tierd.protocol.primitives import RequestHeader
+from tierd.remote.format.acl_quota_files import AccessFile, encode_access
+from tierd.remote.format.failures import Failure
+from tierd.remote.format.failures import Operation as ArchivingOperation
 
 log = logging.getLogger(__name__)
 
+# --- Handlers for DescribeAcls, CreateAcls and DeleteAcls.
 _NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
 
@@ -127,3 +132,67 @@ def _entry_fields(acl: AclBinding) -> Fields:
 
 def _result(code: ErrorCode, message: str | None) -> Fields:
     return {"error_code": code, "error_message": message}
+
+
+# --- Periodic backup of ACLs and quotas to the bucket, so that they survive the loss of the local disks.
+RESTORE_PENDING_KEY: Final = "access.owed"
+"""Registry key that is set while the bucket may hold ACLs that have not been loaded. It suspends the backup."""
+_NOT_LOADED = "the bucket was unavailable at startup, so its ACLs and quotas have not been loaded; restart tierd"
+
+
+class AccessBackupStore(ClaimedStore, Protocol):
+    """Stores and reads backups of ACLs and quotas in the bucket."""
+
+    async def save_access(self, raw: bytes) -> None: ...
+
+    async def newest_access(self) -> AccessFile | None: ...
+
+
+class AccessBackup(PeriodicBackup):
+    """Uploads ACLs and quotas every *every_ms* if they changed.
+
+    It fails while the bucket's current file is unreadable or has not been loaded.
+    """
+
+    def __init__(
+        self, registry: Registry, tier: AccessBackupStore, clock: Clock, every_ms: int, *, enforced: bool
+    ) -> None:
+        """*enforced* records whether the authorizer is enabled."""
+        super().__init__("ACLs and quotas", tier, every_ms)
+        self._registry = registry
+        self._tier = tier
+        self._clock = clock
+        self._enforced = enforced
+        self._exported_changes: int | None = None
+        """The registry's change counter at the last backup, or None if there was none in this run."""
+
+    def _to_failure(self, error: TierdError) -> Failure | None:
+        if isinstance(error, CorruptFile):
+            return Failure(operation=ArchivingOperation.ACCESS_FILE, error=str(error))
+        return None
+
+    async def _export(self) -> None:
+        changes = self._registry.access_changes
+        if changes == self._exported_changes:
+            return
+        file = await asyncio.to_thread(self._snapshot)
+        if await asyncio.to_thread(self._registry.get, RESTORE_PENDING_KEY):
+            self.failure = (
+                None if file.is_empty else Failure(operation=ArchivingOperation.ACCESS_FILE, error=_NOT_LOADED)
+            )
+            return
+        if self._exported_changes is not None or not file.is_empty or await self._tier.newest_access() is not None:
+            await self._tier.save_access(await asyncio.to_thread(encode_access, file))
+        self._exported_changes = changes
+        self.failure = None
+
+    def _snapshot(self) -> AccessFile:
+        registry = self._registry
+        return AccessFile(
+            revision=registry.access_revision(),  # first, so that it is never later than the rows
+            taken_ms=self._clock.now_ms(),
+            enforced=self._enforced,
+            users=len({row[0] for row in registry.passwords()}),
+            acls=tuple(registry.acls()),
+            quotas=tuple(registry.quotas()),
+        )

@@ -6,9 +6,9 @@ from typing import Any, Final
 from tierd.broker.common.audit_log import Auditor
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.security.acl_binding import AclBinding
-from tierd.broker.security.api_authorization import Handler, Response
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.header import RequestHeader
+from tierd.broker.security.authorizer import Handler, Response
+from tierd.protocol.codes import ApiKey
+from tierd.protocol.primitives import RequestHeader
 
 _Event = tuple[Mapping[str, object], int, object]
 """One audit event: the fields that identify the resource, the error code and the error message."""

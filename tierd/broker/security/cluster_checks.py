@@ -1,13 +1,28 @@
-"""Authorization checks for cluster-level APIs, where one permission on the cluster covers the entire request."""
+"""Authorization checks for the cluster-level APIs, for Produce, and for read-only mode."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
-from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response
-from tierd.broker.security.permissions import CLUSTER_DENIED, RequestAuth
+from tierd.base.ids import TopicPartition
+from tierd.broker.security.authorizer import (
+    CLUSTER_DENIED,
+    AclIndex,
+    ApiCheck,
+    ClientPermissions,
+    Decision,
+    Fields,
+    Handler,
+    Proceed,
+    RequestAuth,
+    Response,
+    with_check,
+)
 from tierd.broker.security.topic_checks import cluster_operations, denied_rows
-from tierd.wire.acl_codes import Operation
-from tierd.wire.api_versions import ApiKey
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation, ResourceType
+from tierd.protocol.primitives import RequestHeader
+from tierd.protocol.produce import ProduceRequest, ProduceTemplate
 
+# --- Authorization checks for cluster-level APIs, where one permission on the cluster covers the entire request.
 _DENIED: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}
 
 
@@ -113,3 +128,96 @@ async def alter_quotas(auth: RequestAuth, request: Any, proceed: Proceed) -> Res
         for entry in request.entries
     ]
     return {"entries": [{**_DENIED, "entity": entity} for entity in entities]}
+
+
+# --- Read-only mode: requests that would write to or alter a topic get authorization errors.
+# This reuses the authorization checks, which know each API's error format. Groups, users, ACLs and quotas belong to
+# this broker and can still be changed.
+_CHECKED_APIS: Final = frozenset(
+    {
+        ApiKey.METADATA,
+        ApiKey.DESCRIBE_TOPIC_PARTITIONS,
+        ApiKey.CREATE_TOPICS,
+        ApiKey.DELETE_TOPICS,
+        ApiKey.CREATE_PARTITIONS,
+        ApiKey.ALTER_CONFIGS,
+        ApiKey.INCREMENTAL_ALTER_CONFIGS,
+        ApiKey.DELETE_RECORDS,
+        ApiKey.INIT_PRODUCER_ID,
+        ApiKey.ADD_PARTITIONS_TO_TXN,
+        ApiKey.ADD_OFFSETS_TO_TXN,
+        ApiKey.END_TXN,
+        ApiKey.TXN_OFFSET_COMMIT,
+        ApiKey.WRITE_TXN_MARKERS,
+        ApiKey.ALTER_REPLICA_LOG_DIRS,
+        ApiKey.ALTER_PARTITION_REASSIGNMENTS,
+        ApiKey.ELECT_LEADERS,
+    }
+)
+_MODIFYING: Final = frozenset(
+    {
+        Operation.WRITE,
+        Operation.CREATE,
+        Operation.DELETE,
+        Operation.ALTER,
+        Operation.ALTER_CONFIGS,
+        Operation.CLUSTER_ACTION,
+    }
+)
+
+
+def with_read_only(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, ApiCheck]) -> dict[ApiKey, Handler]:
+    """Wrap the handlers that modify topics or report authorized operations, so that they deny all changes."""
+    return {**table, **{key: with_check(table[key], checks[key], _auth_for) for key in _CHECKED_APIS if key in table}}
+
+
+def _auth_for(header: RequestHeader) -> RequestAuth:
+    """Return the read-only permissions for a request. No ACL causes their denials, so none is audited or counted."""
+    return RequestAuth(header, _ReadOnlyPermissions(header), lambda denial: None)
+
+
+class _ReadOnlyPermissions(ClientPermissions):
+    """Allows every client to read everything and to modify groups only."""
+
+    def __init__(self, header: RequestHeader) -> None:
+        super().__init__(_NO_RULES, header.session, is_super_user=False)
+
+    def decide(self, operation: Operation, kind: ResourceType, name: str) -> Decision:
+        return Decision(kind is ResourceType.GROUP or operation not in _MODIFYING, None)
+
+    def may_any(self, operation: Operation, kind: ResourceType) -> bool:
+        return self.decide(operation, kind, "").allowed
+
+
+_NO_RULES: Final = AclIndex((), allow_without_acl=True)
+
+
+# --- Authorization checks for Produce. The handler calls them itself, because its fast path bypasses full decoding.
+def may_write(permissions: ClientPermissions, template: ProduceTemplate) -> bool:
+    """Return whether a fast path request with this template is fully authorized."""
+    if not permissions.may_write(template.topic):
+        return False
+    name = template.transactional_id
+    return name is None or permissions.may(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
+
+
+def denied_partitions(auth: RequestAuth, request: ProduceRequest) -> Mapping[TopicPartition, ErrorCode]:
+    """Return the error of each unauthorized partition. An unauthorized transactional id fails all partitions."""
+    name = request.transactional_id
+    if name is not None and not auth.transaction(Operation.WRITE, name):
+        code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        return {TopicPartition(topic, index): code for topic, rows in request.topics for index, _ in rows}
+    code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    denied = {topic for topic, _ in request.topics if not auth.may_write(topic)}
+    rows = ((topic, index) for topic, rows in request.topics if topic in denied for index, _ in rows)
+    return {TopicPartition(topic, index): code for topic, index in rows}
+
+
+def without_denied(request: ProduceRequest, denied: Mapping[TopicPartition, ErrorCode]) -> ProduceRequest:
+    """Return the request without the *denied* partitions."""
+    if not denied:
+        return request
+    allowed = [
+        (topic, [row for row in rows if TopicPartition(topic, row[0]) not in denied]) for topic, rows in request.topics
+    ]
+    return request._replace(topics=allowed)

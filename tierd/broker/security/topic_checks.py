@@ -6,14 +6,23 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.acl_operations import CLUSTER_OPERATION_TYPES, TOPIC_OPERATION_TYPES
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.security.api_authorization import YIELD_EVERY, ApiCheck, Fields, Proceed, Response, split, with_fields
-from tierd.broker.security.permissions import CLUSTER_DENIED, GROUP_DENIED, TOPIC_DENIED, RequestAuth
-from tierd.wire.acl_codes import Operation, ResourceType
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.security.acl_binding import CLUSTER_OPERATION_TYPES, TOPIC_OPERATION_TYPES
+from tierd.broker.security.authorizer import (
+    CLUSTER_DENIED,
+    GROUP_DENIED,
+    TOPIC_DENIED,
+    YIELD_EVERY,
+    ApiCheck,
+    Fields,
+    Proceed,
+    RequestAuth,
+    Response,
+    split,
+    with_fields,
+)
+from tierd.protocol.codes import ApiKey, ErrorCode, Operation, ResourceType
 
 NO_TOPIC_CONFIG: Final[Fields] = {"num_partitions": -1, "replication_factor": -1, "configs": ()}
 _DENIED_TOPIC: Final[Fields] = {"error_code": TOPIC_DENIED, "topic_id": None, "is_internal": False, "partitions": ()}

@@ -9,24 +9,25 @@ import logging
 import os
 import sqlite3
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.maintenance.deletion_uploads import DeletionUploader
-from tierd.broker.partitions.bucket_support import try_probe
+from tierd.broker.maintenance.housekeeping import DeletionUploader
+from tierd.broker.partitions.bucket_commit import try_probe
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.partitions.registry import TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.config.model import Settings
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.object_keys import MAX_PORTABLE_TOPIC_CHARS
 from tierd.storage.log.log import Log
-from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 
@@ -366,3 +367,48 @@ def _new_id() -> Uuid:
         topic_id = Uuid(os.urandom(ID_BYTES))
         if not str(topic_id).startswith("-"):
             return topic_id
+
+
+# --- Validates the replication that a client requests for new partitions. tierd always keeps one replica.
+_REMEDY = "tierd keeps one replica; set tierd.accept.any.replication.factor=true to accept such requests."
+_REPLACES_KAFKA = "replaces.kafka"
+
+
+def accept_cluster_factors(registry: Registry) -> None:
+    """Record that this broker replaces a Kafka cluster, whose applications keep their replication factors."""
+    registry.put(_REPLACES_KAFKA, "true")
+
+
+def replaces_kafka(registry: Registry) -> bool:
+    return bool(registry.get(_REPLACES_KAFKA))
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaPolicy:
+    """Accepts one replica on this node or, with *accepts_any*, whatever a large enough Kafka cluster would accept."""
+
+    node_id: int
+    accepts_any: bool
+
+    @classmethod
+    def of(cls, settings: Settings, registry: Registry) -> ReplicaPolicy:
+        return cls(settings.node_id, settings.accept_any_replication_factor or replaces_kafka(registry))
+
+    def check(self, factor: int, assignments: Sequence[Sequence[int]]) -> None:
+        """Raise TopicError if the request is refused. A *factor* of -1 means the default."""
+        if factor < 1 and factor != -1:
+            reason = "Replication factor must be larger than 0, or -1 to use the default value."
+            raise TopicError(ErrorCode.INVALID_REPLICATION_FACTOR, reason)
+        if factor > 1 and not self.accepts_any:
+            reason = f"Replication factor: {factor} larger than available brokers: 1. {_REMEDY}"
+            raise TopicError(ErrorCode.INVALID_REPLICATION_FACTOR, reason)
+        for replicas in assignments:
+            if not replicas or min(replicas) < 0 or len(set(replicas)) < len(replicas):
+                reason = "Each partition needs at least one replica, with distinct node ids that are not negative."
+            elif list(replicas) != [self.node_id] and not self.accepts_any:
+                reason = f"Replicas can only be assigned to node {self.node_id}. {_REMEDY}"
+            elif len(replicas) != len(assignments[0]):
+                reason = "All partitions must have the same number of replicas."
+            else:
+                continue
+            raise TopicError(ErrorCode.INVALID_REPLICA_ASSIGNMENT, reason)

@@ -8,16 +8,15 @@ from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.partitions.gap_resolver import awaits_remote_snapshot, list_logged_gaps, list_refetchable_gaps
+from tierd.broker.partitions.log_startup import awaits_remote_snapshot, list_logged_gaps, list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
 from tierd.broker.topics.manager import TopicError, TopicManager
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.log.mirror_appender import MirrorAppender, SkipCheck
-from tierd.storage.log.mirror_rewind import rewind_log
-from tierd.wire.errors import ErrorCode
+from tierd.storage.log.mirror_appender import MirrorAppender, SkipCheck, rewind_log
 
 log = logging.getLogger(__name__)
 

@@ -11,13 +11,12 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.retry import Backoff
 from tierd.broker.transactions import state_machine
-from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import (
     BUCKET_WAIT_S,
     FINAL_MARKER_CODES,
@@ -27,9 +26,16 @@ from tierd.broker.transactions.ports import (
     StateLog,
     VerificationQuery,
 )
-from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
+from tierd.broker.transactions.state_machine import (
+    TV2,
+    Producer,
+    ProducerIdSource,
+    State,
+    TransactionError,
+    TransactionMetadata,
+)
 from tierd.broker.transactions.state_store import Decide, Entry, StateLogUnavailable, TransactionStore
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 log = logging.getLogger(__name__)
 

@@ -8,20 +8,26 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.coordinator_ports import Fields, Handler, TopicLookup, group_by_topic
-from tierd.broker.common.key_partitioner import partition_of
+from tierd.broker.common.ports import Fields, Handler, TopicLookup, group_by_topic, partition_of
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.transactions.coordinator import TransactionCoordinator
-from tierd.broker.transactions.error_translation import translate_error
-from tierd.broker.transactions.metadata import State, TransactionMetadata
-from tierd.broker.transactions.ports import VerificationQuery
-from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
-from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.broker.transactions.markers import MarkerWriter
+from tierd.broker.transactions.ports import Marker, VerificationQuery
+from tierd.broker.transactions.state_machine import (
+    TV2,
+    Producer,
+    ProducerIdSource,
+    State,
+    TransactionError,
+    TransactionMetadata,
+)
+from tierd.config.topic_names import OFFSETS_TOPIC, find_name_error
 from tierd.config.topic_precedence import is_internal
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import RequestHeader
+from tierd.storage.format.snapshot_file import ProducerEntry
 
 log = logging.getLogger(__name__)
 
@@ -260,3 +266,129 @@ def _by_topic(errors: Errors) -> list[Fields]:
 
 def _start_time_ms(txn: TransactionMetadata) -> int:
     return -1 if txn.started_ms is None else txn.started_ms
+
+
+# --- Translates the transaction coordinator's error codes for each API version, as Kafka does.
+# Older clients do not know some codes, misinterpret them, or give up when they should retry.
+_ALL: Final = 1 << 15
+"""A version limit that includes every version."""
+_Rule = tuple[ErrorCode, int, ErrorCode]
+"""(original code, version below which the rule applies, replacement). The first matching rule is used."""
+
+
+def _fenced(below: int) -> _Rule:
+    return ErrorCode.PRODUCER_FENCED, below, ErrorCode.INVALID_PRODUCER_EPOCH
+
+
+_RULES: Final[Mapping[ApiKey, tuple[_Rule, ...]]] = {
+    ApiKey.INIT_PRODUCER_ID: (_fenced(4),),
+    ApiKey.ADD_PARTITIONS_TO_TXN: (_fenced(2),),
+    ApiKey.ADD_OFFSETS_TO_TXN: (_fenced(2),),
+    ApiKey.END_TXN: (_fenced(2),),
+    ApiKey.PRODUCE: (
+        _fenced(_ALL),
+        (ErrorCode.TRANSACTION_ABORTABLE, 11, ErrorCode.INVALID_TXN_STATE),
+        (ErrorCode.CONCURRENT_TRANSACTIONS, 12, ErrorCode.NOT_ENOUGH_REPLICAS),
+        (ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, _ALL, ErrorCode.NOT_ENOUGH_REPLICAS),
+        (ErrorCode.COORDINATOR_NOT_AVAILABLE, _ALL, ErrorCode.NOT_ENOUGH_REPLICAS),
+        (ErrorCode.NOT_COORDINATOR, _ALL, ErrorCode.NOT_ENOUGH_REPLICAS),
+    ),
+    ApiKey.TXN_OFFSET_COMMIT: (
+        _fenced(_ALL),
+        (ErrorCode.TRANSACTION_ABORTABLE, 4, ErrorCode.INVALID_TXN_STATE),
+        (ErrorCode.CONCURRENT_TRANSACTIONS, 2, ErrorCode.COORDINATOR_NOT_AVAILABLE),
+        (ErrorCode.CONCURRENT_TRANSACTIONS, 5, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS),
+        (ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, 2, ErrorCode.COORDINATOR_NOT_AVAILABLE),
+    ),
+}
+
+
+def translate_error(code: ErrorCode, api: ApiKey, version: int) -> ErrorCode:
+    """Return the code that a client of this API version receives for *code*."""
+    rules = _RULES.get(api, ())
+    return next((replacement for original, below, replacement in rules if code is original and version < below), code)
+
+
+# --- Handlers for DescribeProducers and WriteTxnMarkers, which tools use to find and abort hanging transactions.
+_PARTITIONS_PER_YIELD = 10
+"""Low, because a partition can have very many producers."""
+_BUMPS_EPOCH_FROM = 2
+"""From this transaction version on, every commit or abort bumps the producer epoch."""
+
+
+class WriteTxnMarkers:
+    """Handles WriteTxnMarkers: writes the commit or abort markers that an admin client requests."""
+
+    def __init__(self, markers: MarkerWriter) -> None:
+        self._markers = markers
+
+    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+        return {"markers": [await self._write(marker) for marker in request.markers]}
+
+    async def _write(self, marker: Any) -> Fields:
+        partitions = [TopicPartition(topic.name, index) for topic in marker.topics for index in topic.partition_indexes]
+        end = Marker(
+            marker.producer_id,
+            marker.producer_epoch,
+            marker.coordinator_epoch,
+            marker.transaction_result,
+            epoch_bumped=getattr(marker, "transaction_version", 0) >= _BUMPS_EPOCH_FROM,
+        )
+        codes = await self._markers.write(end, partitions)
+        topics = [
+            {
+                "name": topic.name,
+                "partitions": [
+                    {"partition_index": index, "error_code": codes[TopicPartition(topic.name, index)]}
+                    for index in topic.partition_indexes
+                ],
+            }
+            for topic in marker.topics
+        ]
+        return {"producer_id": marker.producer_id, "topics": topics}
+
+
+class DescribeProducers:
+    """Lists the active producers of partitions. A partition that is requested more than once is returned once."""
+
+    def __init__(self, partitions: PartitionManager) -> None:
+        self._partitions = partitions
+
+    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+        topics = []
+        for topic in request.topics:
+            indexes = iter_yielding(dict.fromkeys(topic.partition_indexes), _PARTITIONS_PER_YIELD)
+            topics.append({"name": topic.name, "partitions": [self._describe(topic.name, n) async for n in indexes]})
+        return {"topics": topics}
+
+    def _describe(self, topic: str, index: int) -> Fields:
+        if (reason := find_name_error(topic)) is not None:
+            return _row(index, ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
+        partition = self._partitions.serving(topic, index)
+        if partition is None:
+            return _row(index, self._partitions.missing_error(topic, index))
+        return _row(index, ErrorCode.NONE, None, map(_producer_row, partition.log.producers))
+
+
+def _row(index: int, error: ErrorCode, message: str | None = None, producers: Iterable[Fields] = ()) -> Fields:
+    return {
+        "partition_index": index,
+        "error_code": error,
+        "error_message": message,
+        "active_producers": list(producers),
+    }
+
+
+def _producer_row(producer: ProducerEntry) -> Fields:
+    return {
+        "producer_id": producer.producer_id,
+        "producer_epoch": producer.epoch,
+        "last_sequence": _or_minus_one(producer.last_sequence),
+        "last_timestamp": producer.timestamp_ms,
+        "coordinator_epoch": _or_minus_one(producer.coordinator_epoch),
+        "current_txn_start_offset": _or_minus_one(producer.txn_first_offset),
+    }
+
+
+def _or_minus_one(value: int | None) -> int:
+    return -1 if value is None else value

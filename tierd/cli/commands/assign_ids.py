@@ -6,8 +6,7 @@ from dataclasses import asdict
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, StartRefused
 from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
@@ -24,7 +23,7 @@ from tierd.daemon.offline.assign_ids import Assignment, IdOrigin, assign_topic_i
 from tierd.daemon.offline.state_reader import read_registry, require_directories
 from tierd.daemon.registry_state import stored_remote
 from tierd.daemon.remote_binding import is_bound, with_stored_remote
-from tierd.remote.open_bucket import open_bucket
+from tierd.remote.stores.factory import open_bucket
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk
 

@@ -1,33 +1,40 @@
 """`tierd cat`: prints the selected records of an archived topic."""
 
+import io
+import marshal
 import os
 import select
 import sys
 from collections.abc import Generator
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial
+from itertools import groupby, repeat
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from tierd.api import Archive
-from tierd.archive.records.events import MissingRecords
-from tierd.archive.records.not_covered import has_failure
-from tierd.archive.records.reader import RecordReader
-from tierd.archive.records.selection import Selection
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, UsageError
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.decode_options import Decoding, decode_options
-from tierd.cli.common.encoding_option import encoding_option
 from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType
 from tierd.cli.common.read_notes import print_message, print_not_covered, print_unverified, scan_keys
-from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.cli.common.record_printer import RecordPrinter, pack_rows
+from tierd.cli.common.record_options import archive_options, encoding_option, selection_options
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
-from tierd.tools.export.record_formats import Encoding, Template
-from tierd.tools.thaw.needed_objects import NeededObjects
-from tierd.tools.thaw.record_rehearsal import rehearse_read
+from tierd.query.export.record_formats import Encoding, Template, format_json_lines, format_text_lines
+from tierd.query.records.events import MissingRecords
+from tierd.query.records.not_covered import has_failure
+from tierd.query.records.reader import RecordReader
+from tierd.query.records.selection import Selection
+from tierd.recovery.thaw.needed_objects import NeededObjects
+from tierd.recovery.thaw.record_rehearsal import rehearse_read
+from tierd.storage.format.record_columns import RecordColumns
+
+if TYPE_CHECKING:
+    from tierd.query.schemas.decoder import RecordDecoder
 
 
 @click.command(epilog="Example: tierd cat orders --remote s3://my-bucket/ --last 10")
@@ -170,3 +177,51 @@ def _has_reader_exited() -> bool:
     except OSError, ValueError:  # stdout has no file descriptor
         return False
     return bool(poll.poll(0))
+
+
+# --- Formats records as the options of `tierd cat` ask.
+@dataclass(frozen=True, slots=True)
+class RecordPrinter:
+    """A formatter of records for `tierd cat`. Thread-safe unless it has a decoder."""
+
+    topic: str
+    template: Template | None
+    as_json: bool
+    encoding: Encoding
+    decoder: RecordDecoder | None
+    for_terminal: bool
+
+    def format(self, partition: int, records: RecordColumns) -> bytes:
+        fields = self._decode(partition, records)
+        if self.template is not None:
+            return self.template.format(self.topic, partition, records, for_terminal=self.for_terminal, **fields)
+        if self.as_json:
+            return format_json_lines(
+                self.topic, partition, records, self.encoding, for_terminal=self.for_terminal, **fields
+            )
+        return format_text_lines(partition, records, self.encoding, **fields)
+
+    def format_each(self, partition: int, records: RecordColumns) -> list[bytes]:
+        if self.template is None:
+            return io.BytesIO(self.format(partition, records)).readlines()
+        fields = self._decode(partition, records)
+        return self.template.format_each(self.topic, partition, records, for_terminal=self.for_terminal, **fields)
+
+    def format_rows(self, rows: list[bytes]) -> bytes:
+        """Format results of `pack_rows`, which may be of several partitions."""
+        output = []
+        for partition, group in groupby(map(marshal.loads, rows), itemgetter(0)):
+            _, *columns = map(list, zip(*group, strict=True))
+            output.append(self.format(partition, RecordColumns(*columns)))
+        return b"".join(output)
+
+    def _decode(self, partition: int, records: RecordColumns) -> dict[str, Any]:
+        if self.decoder is None:
+            return {}
+        keys, values = self.decoder.decode(partition, records)
+        return {"keys": keys, "values": values}
+
+
+def pack_rows(partition: int, records: RecordColumns) -> list[bytes]:
+    """Serialize each record, to be formatted later."""
+    return list(map(marshal.dumps, zip(repeat(partition), *records.columns)))

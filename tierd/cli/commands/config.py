@@ -3,27 +3,32 @@
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, TierdError, UsageError
 from tierd.base.text import printable
-from tierd.cli.common.control_client import send_request
-from tierd.cli.common.environment_file import find_environment_file, find_ignored_lines
-from tierd.cli.common.options import daemon_options, json_option, location_options
+from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.options import (
+    daemon_options,
+    find_environment_file,
+    find_ignored_lines,
+    json_option,
+    location_options,
+)
 from tierd.cli.common.output import print_json
-from tierd.cli.common.topic_lookup import resolve_topic
 from tierd.config.command_line import SET, CommandLineOptions
 from tierd.config.listeners import Endpoint
 from tierd.config.load import SettingsError, load, load_report
 from tierd.config.model import SettingField, Settings, daemon_settings, format_value, get_value
-from tierd.config.reload import UNCHANGED, Change
-from tierd.config.section import Section
-from tierd.config.setting_names import DATA_DIRS, FIELDS, find_field
-from tierd.config.topic_definitions import BY_NAME
+from tierd.config.modes import mode_of
+from tierd.config.problems import Section
+from tierd.config.serving import UNCHANGED, Change
+from tierd.config.topic_definitions import BY_NAME, json_value
 from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults
+from tierd.config.unknown_names import DATA_DIRS, FIELDS, find_field
 
 
 @click.group("config", epilog="Example: tierd config check -c tierd.toml")
@@ -43,9 +48,9 @@ def check(options: CommandLineOptions, as_json: bool) -> int:
     If a retention limit is lower than in the daemon's last run, a caution says how much it would expire. That
     reads the bucket if the daemon has not loaded the metadata of its older segments yet.
     """
-    from tierd.daemon.offline.limit_changes import LimitReport, find_limit_changes  # slow to import
+    from tierd.daemon.offline.retention import LimitReport, find_limit_changes  # slow to import
     from tierd.daemon.startup.settings_check import check_settings
-    from tierd.status.limit_changes import describe_limit_changes
+    from tierd.status.retention import describe_limit_changes
 
     report = check_settings(options)
     if (environment_file := find_environment_file(options.config)) is not None:
@@ -192,3 +197,39 @@ def _topic_row(path: str, name: str, text: str, source: str) -> _SettingRow:
     value = kind.read_kafka(text)
     plain = -1 if value is None and text == "-1" else value
     return _SettingRow(path, kind.show(value), kind.text(value) if isinstance(plain, frozenset) else plain, source)
+
+
+# --- Resolves one topic's settings for `tierd config show`: the given configuration, plus the topic's own settings.
+_MAX_NOTE_CHARS = 1_000
+
+
+def resolve_topic(settings: Settings, name: str) -> tuple[list[EffectiveSetting], str | None]:
+    """Return the topic's settings, and a note unless the running daemon uses exactly these values."""
+    defaults = settings.topic_defaults
+    try:
+        topic = _describe(settings, name)
+    except (TierdError, OSError) as error:
+        found = defaults.in_force_watched(name) if mode_of(settings).follows_cluster else defaults.in_force(name)
+        return found, printable(f"assuming that the topic has no settings of its own: {error}", _MAX_NOTE_CHARS)
+    found = defaults.in_force(name, topic["overrides"], adopted=topic["adopted"])
+    if mode_of(settings).follows_cluster:
+        found = defaults.in_force_watched(name)
+    if not topic["running"]:
+        return found, "; ".join(topic["notes"])
+    actual = {key: setting["value"] for key, setting in topic["settings"].items()}
+    different = [s.name for s in found if s.name in actual and actual[s.name] != json_value(s.name, s.text)]
+    if not different:
+        return found, None
+    return found, f"the running daemon has other values for {', '.join(different)}; see `tierd topics describe`"
+
+
+def _describe(settings: Settings, name: str) -> dict[str, Any]:
+    try:
+        return dict(send_request(settings.control_socket, "describe topic", name=name, kafka=False).result)
+    except NotRunning:
+        from tierd.daemon.offline.topics import StoredTopics  # slow to import
+
+        stored = StoredTopics(settings)
+        if all(row.name != name for row in stored.registered):
+            raise
+        return stored.describe(name, needs_kafka=False)

@@ -14,10 +14,9 @@ from tierd.base.errors import TierdError
 from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
-from tierd.cli.common.options import READABLE_PATH, json_option, location_options
+from tierd.cli.common.options import READABLE_PATH, add_stored_remote, json_option, location_options
 from tierd.cli.common.output import counting_bar, plain_table, print_document
 from tierd.cli.common.parameter_types import MonthType
-from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import Settings
@@ -27,10 +26,9 @@ from tierd.status.text import describe_prices, money, size
 from tierd.storage.fs.database import DatabaseDamaged
 
 if TYPE_CHECKING:
-    from tierd.remote.store_factory import Bucket
-    from tierd.tiering.admin.class_costs import ClassUsage
-    from tierd.tiering.admin.cost_listing import ListingProgress
-    from tierd.tiering.core.bucket_usage import UsageRow
+    from tierd.remote.stores.factory import Bucket
+    from tierd.tiering.context.bucket_usage import UsageRow
+    from tierd.tiering.costs.report import ClassUsage, ListingProgress
 
 _COLUMNS = ("topic", "requests", "sent", "read", "request cost", "egress cost", "stored", "storage/month")
 _CLASS_COLUMNS = ("class", "objects", "stored", "billed", "storage/month")
@@ -78,9 +76,9 @@ def cost(
 
 
 def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
-    from tierd.archive.catalog.catalog import Catalog
-    from tierd.tiering.admin.cost_report import cost_document
-    from tierd.tiering.core.bucket_usage import StoredRow, month_of
+    from tierd.reader.catalog.catalog import Catalog
+    from tierd.tiering.context.bucket_usage import StoredRow, month_of
+    from tierd.tiering.costs.report import cost_document
 
     wanted = month or month_of(time.time_ns() // 1_000_000)
     stored = []
@@ -97,11 +95,10 @@ def _price_by_class(document: dict[str, Any], settings: Settings, resume: Path |
 
     If the listing fails, warn and keep the estimate, because the rest of the report needs no bucket.
     """
-    from tierd.remote.open_bucket import open_bucket
+    from tierd.remote.stores.factory import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
-    from tierd.tiering.admin.class_costs import apply_class_usage
-    from tierd.tiering.admin.cost_listing import load_progress
-    from tierd.tiering.admin.wal_costs import add_wal_usage
+    from tierd.tiering.costs.forecast import add_wal_usage
+    from tierd.tiering.costs.report import apply_class_usage, load_progress
 
     saved = None if resume is None else load_progress(resume)
     try:
@@ -121,7 +118,7 @@ def _price_by_class(document: dict[str, Any], settings: Settings, resume: Path |
 
 def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | None) -> list[ClassUsage]:
     from tierd.storage.fs.posix_disk import PosixDisk
-    from tierd.tiering.admin.cost_listing import ClassLister, save_progress
+    from tierd.tiering.costs.report import ClassLister, save_progress
 
     disk = PosixDisk()
     save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
@@ -137,7 +134,7 @@ def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | 
 
 
 def _read_usage(path: Path, month: str) -> list[UsageRow]:
-    from tierd.tiering.core.bucket_usage import UsageDatabase
+    from tierd.tiering.context.bucket_usage import UsageDatabase
 
     if not path_exists(path):
         return []

@@ -10,16 +10,21 @@ from typing import TYPE_CHECKING
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
-from tierd.cli.common.environment_file import find_environment_file, find_ignored_lines, read_environment_file
-from tierd.cli.common.options import daemon_options, json_option
+from tierd.cli.common.options import (
+    daemon_options,
+    find_environment_file,
+    find_ignored_lines,
+    json_option,
+    read_environment_file,
+)
 from tierd.cli.common.output import print_json
 from tierd.config.command_line import CommandLineOptions
 
 if TYPE_CHECKING:
-    from tierd.doctor.results import Result
+    from tierd.checks.doctor.results import Result
 
 _CHECK_WIDTH = 13
 _INDENT = " " * len(f"pass  {'':{_CHECK_WIDTH}}  ")
@@ -41,10 +46,9 @@ def doctor(options: CommandLineOptions, user: str | None, dry_run: bool, show_al
 
     Exits with 1 if a check fails.
     """
-    from tierd.doctor.checklist import DoctorRequest, run_checks  # slow to import
-    from tierd.doctor.results import BLOCKED_REMEDY, Status
-    from tierd.doctor.runner import Runner
-    from tierd.doctor.service import look_up_user
+    from tierd.checks.doctor.checklist import DoctorRequest, run_checks  # slow to import
+    from tierd.checks.doctor.results import BLOCKED_REMEDY, Runner, Status
+    from tierd.checks.doctor.service import look_up_user
     from tierd.storage.fs.posix_disk import PosixDisk
 
     results: list[tuple[str, Result]] = []

@@ -8,8 +8,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import format_utc
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, UsageError
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options, yes_option
@@ -18,7 +17,7 @@ from tierd.cli.common.parameter_types import TimeType
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.status.text import format_lock, size
-from tierd.tiering.model.erasure import RemainderKind, TopicLiveness
+from tierd.tiering.erase.plan import RemainderKind, TopicLiveness
 
 _MAX_LINE_CHARS = 2_000
 

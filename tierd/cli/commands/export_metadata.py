@@ -8,14 +8,9 @@ from typing import Any
 
 import click
 
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions, summarize_not_covered
-from tierd.archive.wal.plan import plan_conversion
-from tierd.archive.wal.presence import has_wal
 from tierd.base.clock import SystemClock
-from tierd.base.disk import Disk
-from tierd.base.errors import StartRefused
-from tierd.base.exit_codes import Exit
-from tierd.base.files import is_directory, match_paths
+from tierd.base.errors import Exit, StartRefused
+from tierd.base.files import Disk, is_directory, match_paths
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.base.text import counted
 from tierd.cli.common.bucket_scan import scan_bucket
@@ -36,22 +31,27 @@ from tierd.cli.common.parameter_types import IntegerType
 from tierd.cli.common.read_notes import print_message
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.remote.store_factory import Bucket
-from tierd.status.text import size
-from tierd.storage.fs.directory_lock import DirectoryLock
-from tierd.storage.fs.posix_disk import PosixDisk, make_directory
-from tierd.tools.handover.export import (
+from tierd.query.records.not_covered import NotCovered, NotCoveredKind, name_partitions, summarize_not_covered
+from tierd.reader.wal.plan import plan_conversion
+from tierd.reader.wal.tail import has_wal
+from tierd.recovery.handover import (
+    PARTITIONS,
+    TOPIC,
     DeletedPartition,
     ExportedPartition,
     ExportPlan,
     SkippedSegment,
     encode_batches,
     encode_values,
+    metadata_partition,
     plan_export,
 )
-from tierd.tools.handover.remote_log_metadata import PARTITIONS, TOPIC, metadata_partition
-from tierd.tools.restore.generated_partition import make_partition
-from tierd.tools.restore.partition_directory import staging_path
+from tierd.recovery.restore.coordinator_logs import make_partition
+from tierd.recovery.restore.partition_directory import staging_path
+from tierd.remote.stores.factory import Bucket
+from tierd.status.text import size
+from tierd.storage.fs.directory_lock import DirectoryLock
+from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 
 
 def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:

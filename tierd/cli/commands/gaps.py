@@ -15,7 +15,7 @@ from tierd.cli.common.output import format_offsets, print_json
 from tierd.cli.common.parameter_types import OffsetRangeType, TopicOrPartitionType
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holders
+from tierd.remote.format.views import GapHolder, HoldState, describe_holders
 
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")

@@ -9,34 +9,32 @@ from typing import Any
 import click
 
 from tierd.api import Archive
-from tierd.archive.listing.folders import has_objects, list_topics
-from tierd.archive.wal.view.opening import add_logged_offsets
 from tierd.base.clock import SystemClock, format_timestamp
 from tierd.base.errors import (
     ArchiveIncomplete,
     ArchiveNotFound,
     CorruptFile,
+    Exit,
     UsageError,
 )
-from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import json_option
 from tierd.cli.common.output import plain_table, print_document
 from tierd.cli.common.record_options import archive_options
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
+from tierd.reader.listing.folders import has_objects, list_topics
+from tierd.reader.wal.view_scope import add_logged_offsets
+from tierd.recovery.restore.archived_metadata import add_deleted_offsets, read_archived_groups, read_metadata
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, parse_groups
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
-from tierd.remote.metadata.kafka_snapshots import list_snapshots
-from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, parse_groups, parse_kafka_groups
+from tierd.remote.format.kafka_snapshots import list_snapshots
+from tierd.remote.format.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import KafkaSeries, Series
-from tierd.remote.store_factory import Bucket, advise_on_empty_location
+from tierd.remote.stores.factory import Bucket, advise_on_empty_location
 from tierd.status.text import age
-from tierd.tiering.metadata.group_and_acl_backups import list_files
-from tierd.tools.restore.archived_groups import read_archived_groups
-from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
+from tierd.tiering.snapshots.backups import list_files
 
 _COLUMNS = ("group", "topic", "partition", "offset", "since (UTC)")
 _MAX_NAME_CHARS = 1000

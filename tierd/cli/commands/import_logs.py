@@ -12,10 +12,8 @@ from typing import Any
 
 import click
 
-from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, StartRefused, UsageError
 from tierd.base.files import path_exists
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.base.text import counted, printable
@@ -35,25 +33,24 @@ from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings
-from tierd.config.safety import ACTIVE_KEY
 from tierd.config.state_files import CATALOG, REGISTRY
-from tierd.daemon.claim_identity import new_identity
+from tierd.config.validation import ACTIVE_KEY
 from tierd.daemon.offline.source_offsets import read_source_offsets
 from tierd.daemon.offline.state_reader import require_directories
-from tierd.remote.open_bucket import open_bucket
-from tierd.remote.segment.keyring import load_writer_key_ring
-from tierd.remote.store_factory import Bucket, open_store, parse_location
+from tierd.daemon.registry_state import new_identity
+from tierd.reader.catalog.catalog import Catalog
+from tierd.recovery.importing.group_offsets import SourceOffsets, count_offsets
+from tierd.recovery.importing.importer import plan_import, run_import
+from tierd.recovery.importing.partition_plan import ImportReport
+from tierd.recovery.importing.source_logs import Notice, Sources, find_sources, is_selected
+from tierd.recovery.importing.staging import Upload
+from tierd.remote.format.segment.keyring import load_writer_key_ring
+from tierd.remote.stores.factory import Bucket, open_bucket, open_store, parse_location
 from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
-from tierd.tiering.admin.cost_forecast import count_upload_requests
-from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
-from tierd.tiering.model.options import TiererOptions
-from tierd.tools.importing.dry_run import plan_import
-from tierd.tools.importing.group_offsets import SourceOffsets, count_offsets
-from tierd.tools.importing.importer import run_import
-from tierd.tools.importing.report import ImportReport
-from tierd.tools.importing.source_logs import Notice, Sources, find_sources, is_selected
-from tierd.tools.importing.staging import Upload
+from tierd.tiering.costs.forecast import count_upload_requests
+from tierd.tiering.interface.command_results import CommandOutcome, CommandProgress
+from tierd.tiering.interface.options import TiererOptions
 
 _HOLDER = "import_id"
 

@@ -7,11 +7,9 @@ from typing import Any
 
 import click
 
-from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.plan import SegmentRead
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.base.text import counted
-from tierd.cli.common.allocator import reuse_freed_buffers
+from tierd.cli.common.bucket_scan import reuse_freed_buffers
 from tierd.cli.common.options import dry_run_option, json_option, location_options, remote_option, set_option
 from tierd.cli.common.output import print_document, progress_bars
 from tierd.cli.common.parameter_types import PartitionListType
@@ -19,10 +17,12 @@ from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import interrupt_on_sigterm, locate_archive
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
 from tierd.config.command_line import CommandLineOptions
+from tierd.query.archive_reader import ArchiveReader
+from tierd.query.key_indexer import index_topic, open_for_indexing
+from tierd.query.records.plan import SegmentRead
+from tierd.recovery.thaw.needed_objects import NeededObjects
+from tierd.recovery.thaw.record_rehearsal import list_download_keys
 from tierd.status.text import size
-from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
-from tierd.tools.thaw.needed_objects import NeededObjects
-from tierd.tools.thaw.record_rehearsal import list_download_keys
 
 
 @click.command(epilog="Example: tierd index orders --remote s3://my-bucket/logs/")

@@ -18,8 +18,7 @@ from tierd.cli.common.file_ownership import Owner, act_as_owner, find_owner
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json, print_result, progress_bar
 from tierd.cli.common.parameter_types import LocalPathType
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import with_environment
+from tierd.config.command_line import CommandLineOptions, with_environment
 from tierd.config.load import load
 from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile

@@ -8,10 +8,8 @@ from typing import Any
 import click
 
 from tierd.api import Archive
-from tierd.archive.inventory.deleted_records import describe_deadline
-from tierd.archive.records.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
 from tierd.base.clock import format_timestamp
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit
 from tierd.base.text import counted
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import json_option
@@ -19,6 +17,8 @@ from tierd.cli.common.output import format_offsets, format_range, plain_table, p
 from tierd.cli.common.read_notes import print_not_covered
 from tierd.cli.common.record_options import archive_options
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
+from tierd.query.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
+from tierd.reader.inventory.deleted_records import describe_deadline
 from tierd.status.text import size
 
 _TOPIC_COLUMNS = ("topic", "partitions", "offset count", "size", "gaps", "oldest (UTC)", "newest (UTC)", "")
@@ -72,8 +72,8 @@ def ls(archive: Archive, topic: str | None, check: bool, as_json: bool, thaw: Th
             "is_checked": not unchecked,
         }
         if topic is None and archive.reader.inventory.bucket.as_of_ms is not None:
-            from tierd.archive.records.recorded_erasures import list_erasures
-            from tierd.archive.versions.later_changes import list_later_changes
+            from tierd.query.listing import list_erasures
+            from tierd.reader.versions.later_changes import list_later_changes
 
             document["erasures"] = list(map(asdict, list_erasures(archive.reader.contents(None).inventory)))
             document["later_changes"] = list(map(asdict, list_later_changes(archive.reader.inventory.bucket)))

@@ -35,8 +35,7 @@ from tierd.daemon.offline.state_reader import (
 from tierd.status.text import describe_prices, money, size
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
-from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, forecast_costs
-from tierd.tiering.admin.watch_forecast import WriteHistory
+from tierd.tiering.costs.forecast import Assumptions, PartitionSizes, WriteHistory, forecast_costs
 
 _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
 _DEFAULT_NODES = 3

@@ -8,9 +8,9 @@ from tierd.config.model import Settings
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_survey import TopicSurvey, survey_source
+from tierd.protocol.codes import ErrorCode
 from tierd.storage.format.batch import iter_batches
-from tierd.tiering.admin.cost_forecast import PartitionSizes
-from tierd.wire.errors import ErrorCode
+from tierd.tiering.costs.forecast import PartitionSizes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

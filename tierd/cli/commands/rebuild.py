@@ -10,8 +10,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, UsageError
 from tierd.base.files import is_directory
 from tierd.base.ids import Uuid
 from tierd.base.text import counted
@@ -65,7 +64,7 @@ def _rebuild_catalog(
 ) -> dict[str, Any]:
     """Rebuild the catalog and return the --json document."""
     from tierd.daemon.remote_binding import with_stored_remote
-    from tierd.remote.open_bucket import open_bucket
+    from tierd.remote.stores.factory import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
     from tierd.tiering.startup.catalog_rebuild import install_catalog, rebuild_catalog
 

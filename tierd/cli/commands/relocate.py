@@ -5,10 +5,8 @@ from typing import Any
 
 import click
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, StartRefused, UsageError
 from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import Uuid
 from tierd.base.text import counted, printable
@@ -23,10 +21,11 @@ from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
 from tierd.daemon import remote_binding
 from tierd.daemon.registry_state import archive_id, stored_remote
-from tierd.remote.open_bucket import open_bucket
+from tierd.reader.catalog.catalog import ARCHIVE_ID, Catalog
+from tierd.recovery.relocation_check import check_copy
+from tierd.remote.stores.factory import open_bucket
 from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.admin.relocation_check import check_copy
 
 _MAX_LISTED_PROBLEMS = 1000
 

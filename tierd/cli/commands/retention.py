@@ -10,18 +10,17 @@ from typing import Any
 import click
 
 from tierd.base.clock import format_timestamp
-from tierd.base.shell_command import ShellCommand
-from tierd.base.text import counted
+from tierd.base.text import ShellCommand, counted
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.common.output import format_offsets, print_document
 from tierd.cli.common.parameter_types import DurationType
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.forgotten_units import TOTAL_LIMITS
 from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode, find_stored_mode
 from tierd.config.state_files import REGISTRY
+from tierd.config.topic_definitions import TOTAL_LIMITS
 from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import show_ms
 from tierd.status.text import size
@@ -85,7 +84,7 @@ def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> di
         if describe_mode(_read_stored_mode(settings)).writes_bucket:  # only the bucket's writer applies retention
             raise
         return _preview_remote(settings, within_ms, topic) | {"running": True}
-    from tierd.daemon.offline.retention_preview import preview_stored_state  # slow to import
+    from tierd.daemon.offline.retention import preview_stored_state  # slow to import
 
     return preview_stored_state(settings, within_ms, topic)
 
@@ -100,7 +99,7 @@ def _read_stored_mode(settings: Settings) -> str | None:
 
 def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
     from tierd.cli.common.bucket_scan import scan_bucket
-    from tierd.daemon.offline.retention_preview import preview_bucket
+    from tierd.daemon.offline.retention import preview_bucket
     from tierd.daemon.remote_binding import with_stored_remote
 
     settings = with_stored_remote(settings)

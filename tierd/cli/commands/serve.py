@@ -1,4 +1,4 @@
-"""`tierd serve`: loads the settings, sets up logging and runs the daemon."""
+"""`tierd serve` and `tierd archive`: load the settings, set up logging and run the daemon."""
 
 import logging
 from collections.abc import Iterator
@@ -10,26 +10,36 @@ import click
 
 from tierd.base import log_output
 from tierd.base.errors import StartRefused, TierdError
-from tierd.base.loading import loading_modules
+from tierd.base.garbage_collection import loading_modules
+from tierd.cli.common.command_line import completing_serve_command, list_lasting_options
 from tierd.cli.common.damage_advice import advising_on_damage
 from tierd.cli.common.file_ownership import act_as_daemon_user
-from tierd.cli.common.options import PATH, daemon_options
+from tierd.cli.common.options import (
+    PATH,
+    READABLE_PATH,
+    advertise_option,
+    as_of_option,
+    config_option,
+    daemon_options,
+    listen_option,
+    pass_options,
+    remote_option,
+    set_option,
+)
 from tierd.cli.common.parameter_types import PathListType, flatten
-from tierd.cli.common.serve_command import completing_serve_command, list_lasting_options
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import SettingsReport, load_report
-from tierd.config.model import OWN, Settings
+from tierd.config.model import ARCHIVE, OWN, Settings
 from tierd.config.modes import describe_mode, mode_of
 from tierd.config.problems import list_variables
-from tierd.config.serving import load_for_serving
-from tierd.config.summary import explain
-from tierd.daemon.startup.early_start import EarlyStart
-from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
+from tierd.config.serving import explain, load_for_serving
+from tierd.daemon.startup.early_start import NO_FLAGS, EarlyStart, StartFlags
 from tierd.ipc.queued_stderr import queue_stderr
 
 log = logging.getLogger(__name__)
 
 
+# --- `tierd serve`: loads the settings, sets up logging and runs the daemon.
 @click.command("serve", epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/")
 @daemon_options
 @click.option(
@@ -188,3 +198,26 @@ def _with_stored_connection(settings: Settings) -> Settings:
         return settings if settings.remote.url is None else with_stored_remote(settings)
     except TierdError, OSError:
         return settings
+
+
+# --- `tierd archive`: serves a bucket read-only to Kafka clients, without local logs.
+@click.command("archive", epilog="Example: tierd archive --remote s3://my-bucket/logs/ --state state")
+@config_option
+@remote_option
+@as_of_option
+@click.option(
+    "--state", metavar="DIR", type=READABLE_PATH, help="State directory, for group offsets and the read cache."
+)
+@listen_option
+@advertise_option
+@set_option
+@pass_options
+def archive(options: CommandLineOptions) -> int:
+    """Serve a bucket read-only until SIGTERM. It may have been written by tierd or by Kafka with Aiven's plugin.
+
+    The bucket is neither modified nor claimed, so its owner can keep writing to it. Prints `tierd ready on HOST:PORT`
+    to stdout when clients can connect. Each time of --as-of needs its own state directory.
+    """
+    options = replace(options, mode=ARCHIVE)
+    with allowing_retry():
+        return run_until_stopped(load_and_configure_logging(options), options)

@@ -11,21 +11,28 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.loading import loading_modules
+from tierd.base.garbage_collection import loading_modules
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
 from tierd.cli.common.command_line import build_location_command
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.damage_advice import print_damage_advice
-from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option, topic_option
+from tierd.cli.common.options import (
+    add_stored_remote,
+    has_files,
+    json_option,
+    location_options,
+    remote_option,
+    set_option,
+    topic_option,
+)
 from tierd.cli.common.output import print_document, print_json
-from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode
 from tierd.config.topic_names import find_unmatched, matches_any
-from tierd.remote.status.failures import Operation
-from tierd.remote.status.views import ClaimState
+from tierd.remote.format.failures import Operation
+from tierd.remote.format.views import ClaimState
 from tierd.status.document import StatusDocument
 from tierd.status.problems import ProblemKind
 from tierd.status.summary import Summary, summarize
@@ -128,8 +135,8 @@ def _is_damaged(document: Mapping[str, Any]) -> bool:
 
 def _read_stopped_status(settings: Settings) -> StatusDocument:
     with loading_modules():
-        from tierd.daemon.offline.recovery_point import add_bucket_status
         from tierd.daemon.offline.status import offline_status
+        from tierd.daemon.offline.topics import add_bucket_status
 
     document = offline_status(settings)
     add_bucket_status(document, settings, SystemClock())

@@ -9,33 +9,30 @@ from typing import Any
 import click
 
 from tierd import __version__
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.recorded_problems import scan_recorded_problems
-from tierd.archive.inventory.recovery_reader import RecoveryReader
-from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.archive.inventory.wal_status import build_remote_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.text import counted, printable
-from tierd.cli.commands.status_text import format_commands, format_recovery
-from tierd.cli.common.fleet_output import format_fleet
+from tierd.cli.commands.status_text import format_commands, format_fleet, format_recovery
 from tierd.cli.common.options import require_bucket_url
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.node_reports import read_nodes
-from tierd.remote.store_factory import Bucket, advise_on_empty_location
-from tierd.status.deleted_records import summarize_deleted_records
+from tierd.reader.inventory.bucket_inventory import BucketInventory, open_inventory
+from tierd.reader.inventory.open_notices import scan_recorded_problems
+from tierd.reader.inventory.recovery_point import RecoveryReader
+from tierd.reader.inventory.wal_status import build_remote_row, list_tail_problems, read_current_tail
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.node_reports import read_nodes
+from tierd.remote.stores.factory import Bucket, advise_on_empty_location
 from tierd.status.document import WalRow
 from tierd.status.problems import Problem
-from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_recovery
-from tierd.status.recovery_problem import find_recovery_problem
+from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_recovery, find_recovery_problem
+from tierd.status.retention import summarize_deleted_records
 from tierd.status.summary import describe_unverified
 from tierd.status.text import sanitize
 from tierd.status.wal import add_wal_details
 from tierd.status.wal_report import create_wal_row
-from tierd.tiering.admin.deleted_records import list_from_scan
-from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
+from tierd.tiering.retention.deleted_records import list_from_scan
+from tierd.tiering.snapshots.fleet import build_fleet_rows, build_unreadable_rows
 
 _UNUSED_STATE_DIR = Path("/nowhere/state")
 """The settings require a state directory, but this command never opens it."""

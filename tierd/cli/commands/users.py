@@ -16,8 +16,16 @@ import click
 from tierd.base.bounded_input import describe_excess
 from tierd.base.errors import UsageError
 from tierd.base.files import path_exists
-from tierd.broker.network.sasl.credential_store import CredentialKey, read_credentials, write_credentials
-from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, new_credential
+from tierd.broker.network.sasl.scram import (
+    MAX_ITERATIONS,
+    MIN_ITERATIONS,
+    Credential,
+    CredentialKey,
+    Mechanism,
+    new_credential,
+    read_credentials,
+    write_credentials,
+)
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.control_client import NoStateDirectory, NotRunning, send_request
 from tierd.cli.common.file_ownership import act_as_service_user

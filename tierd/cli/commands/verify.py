@@ -11,51 +11,58 @@ from typing import Any
 
 import click
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.verify.checkpoint import (
-    AFTER_PARTITIONS,
-    PartitionReport,
-    VerifyCheckpoint,
-    load_checkpoint,
-    save_checkpoint,
-    starting_checkpoint,
-)
-from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict, choose_exit_code
-from tierd.archive.verify.last_failure import record_verification
-from tierd.archive.verify.local_state import LocalState, read_local_state, read_log_start
-from tierd.archive.verify.request_budget import Budget
-from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, UsageError
-from tierd.base.exit_codes import exit_code_for
+from tierd.base.errors import TierdError, UsageError, exit_code_for
 from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
-from tierd.cli.common.allocator import reuse_freed_buffers
-from tierd.cli.common.as_of_option import as_of_option, print_as_of_note
+from tierd.checks.source.inputs import CheckRequest
+from tierd.cli.common.bucket_scan import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, send_request
 from tierd.cli.common.damage_advice import advising_on_damage, print_damage_advice
 from tierd.cli.common.file_ownership import act_as_service_user
-from tierd.cli.common.options import PATH, READABLE_PATH, json_option, location_options, set_option, topic_option
+from tierd.cli.common.options import (
+    PATH,
+    READABLE_PATH,
+    add_stored_remote,
+    as_of_option,
+    json_option,
+    location_options,
+    print_as_of_note,
+    set_option,
+    topic_option,
+)
 from tierd.cli.common.output import format_offsets, print_json, progress_bar
 from tierd.cli.common.parameter_types import BrokerListType, IntegerType, PercentType, SizeType
-from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_and_dry_run_options
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import selects_installation
+from tierd.config.command_line import CommandLineOptions, selects_installation
 from tierd.config.load import load
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, VERIFY
-from tierd.remote.open_bucket import open_bucket
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.verify.checkpoint import (
+    AFTER_PARTITIONS,
+    Budget,
+    LocalState,
+    PartitionReport,
+    VerifyCheckpoint,
+    load_checkpoint,
+    read_local_state,
+    read_log_start,
+    save_checkpoint,
+    starting_checkpoint,
+)
+from tierd.reader.verify.findings import FindingKind, RangeVerdict, Verdict, choose_exit_code
+from tierd.reader.verify.last_result import record_verification
+from tierd.reader.verify.verifier import Verifier, VerifyProgress, VerifyReport
+from tierd.recovery.thaw.verify_rehearsal import rehearse_verification
+from tierd.remote.stores.factory import Bucket, open_bucket
 from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.options import TiererOptions
-from tierd.tools.source_check.inputs import CheckRequest
-from tierd.tools.thaw.verify_rehearsal import rehearse_verification
+from tierd.tiering.interface.options import TiererOptions
 from tierd.watch.repair.transaction_repair import TransactionRepair
 
 _RANGES_PER_REQUEST = 500

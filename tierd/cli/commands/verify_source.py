@@ -9,20 +9,12 @@ from typing import Any
 
 import click
 
-from tierd.archive.verify.findings import Verdict, choose_exit_code
 from tierd.base.clock import SystemClock, format_timestamp
 from tierd.base.text import counted, printable
-from tierd.cli.common.bucket_scan import scan_bucket
-from tierd.cli.common.output import format_offsets, print_json, progress_bars
-from tierd.cli.common.thaw_options import Thaw, print_thaw_hint
-from tierd.config.model import Settings
-from tierd.kafka_client.admin import TIMEOUT_S, create_admin
-from tierd.kafka_client.client_properties import load_connection_properties
-from tierd.remote.metadata.kafka_access import TABLE_NOUNS
-from tierd.status.text import size
-from tierd.tools.source_check.inputs import CheckRequest
-from tierd.tools.source_check.results import (
+from tierd.checks.source.comparison import compare_with_source
+from tierd.checks.source.inputs import (
     AccessResult,
+    CheckRequest,
     GroupResult,
     PartitionResult,
     SourceFinding,
@@ -30,7 +22,15 @@ from tierd.tools.source_check.results import (
     State,
     TopicResult,
 )
-from tierd.tools.source_check.source_check import compare_with_source
+from tierd.cli.common.bucket_scan import scan_bucket
+from tierd.cli.common.output import format_offsets, print_json, progress_bars
+from tierd.cli.common.thaw_options import Thaw, print_thaw_hint
+from tierd.config.model import Settings
+from tierd.kafka_client.admin import TIMEOUT_S, create_admin
+from tierd.kafka_client.client_properties import load_connection_properties
+from tierd.reader.verify.findings import Verdict, choose_exit_code
+from tierd.remote.format.kafka_snapshots import TABLE_NOUNS
+from tierd.status.text import size
 
 _MAX_LINE_CHARS = 1000
 

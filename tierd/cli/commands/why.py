@@ -7,8 +7,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, TierdError, UsageError
 from tierd.base.ids import TopicPartition
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
@@ -76,7 +75,7 @@ def _explain(
     except NotRunning:
         if not has_files(settings):
             raise
-        from tierd.daemon.offline.why import explain_offline  # slow to import
+        from tierd.daemon.offline.status import explain_offline  # slow to import
 
         answers = explain_offline(settings, TopicPartition(topic, number))
     others = {key: answers.get(key) for key in ("oldest_unarchived_ms", "failures", "outage")}
@@ -93,8 +92,8 @@ def _read_status(settings: Settings) -> Mapping[str, Any]:
     except NotRunning:
         if not has_files(settings):
             raise
-        from tierd.daemon.offline.recovery_point import add_wal_status  # slow to import
         from tierd.daemon.offline.status import offline_status
+        from tierd.daemon.offline.topics import add_wal_status  # slow to import
 
         status = stored = offline_status(settings)
         add_wal_status(stored, settings, SystemClock())

@@ -1,4 +1,4 @@
-"""Client of the daemon's control socket, `<state>/control.sock`. The protocol is in `tierd.web.control_socket`."""
+"""Client of the daemon's control socket, `<state>/control.sock`. The protocol is in `tierd.daemon.control_socket`."""
 
 import json
 import socket
@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from tierd import __version__
-from tierd.base.errors import TierdError, UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, TierdError, UsageError
 from tierd.base.files import is_directory
-from tierd.config.file_access import advise_on_denied_access
+from tierd.config.input_files import advise_on_denied_access
 from tierd.ipc.socket_address import socket_address
 
 

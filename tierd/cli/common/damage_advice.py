@@ -46,7 +46,7 @@ def may_be_damage(error: BaseException | None) -> bool:
 
 
 def _has_readable_versions(url: str) -> bool:
-    from tierd.remote.backends import describe_backend
+    from tierd.remote.features.server import describe_backend
 
     return describe_backend(url).has_readable_versions
 

@@ -12,21 +12,24 @@ from urllib.parse import SplitResult
 import click
 
 from tierd.api import Archive
-from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.decoded_fields import Field
-from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.cli.common.options import PATH
 from tierd.cli.common.read_notes import print_message
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.urls import parse_http_url
-from tierd.tools.schemas.archived_schemas import ArchivedSchemas, SchemasNotArchived
-from tierd.tools.schemas.decoder import RecordDecoder
-from tierd.tools.schemas.file_decoder import SchemaFile
-from tierd.tools.schemas.missing_schemas import MissingSchemas
-from tierd.tools.schemas.model import FormatOptions, SchemaSource
-from tierd.tools.schemas.registry_client import USER_INFO_VARIABLE, RegistryClient
-from tierd.tools.schemas.schema_files import load_schema_file
+from tierd.query.archive_reader import ArchiveReader
+from tierd.query.records.events import Field
+from tierd.query.records.selection import Selection
+from tierd.query.schemas.decoder import RecordDecoder, SchemaFile
+from tierd.query.schemas.model import FormatOptions, SchemaSource
+from tierd.query.schemas.registries import (
+    USER_INFO_VARIABLE,
+    ArchivedSchemas,
+    MissingSchemas,
+    RegistryClient,
+    SchemasNotArchived,
+)
+from tierd.query.schemas.schema_files import load_schema_file
 
 _STORED_BYTES_NOTE = (
     "--key, --key-base64 and --grep match the stored bytes, so they can miss records; --where sees the decoded records"

@@ -19,13 +19,13 @@ import click
 
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.files import is_directory, path_exists
-from tierd.config.default_location import DEFAULT_CONFIG
-from tierd.config.file_access import advise_sudo, group_name, stat_nearest, user_name
+from tierd.config.command_line import DEFAULT_CONFIG
+from tierd.config.input_files import advise_sudo, group_name, stat_nearest, user_name
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import mode_of
+from tierd.config.source_cluster import LINKS
 from tierd.config.state_files import REGISTRY
-from tierd.config.watch import LINKS
 from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT
 
 _SHARED_WRITE = stat.S_IWGRP | stat.S_IWOTH
@@ -136,8 +136,7 @@ def find_owner(paths: Sequence[Path]) -> Owner | None:
 
 def _find_unit_owner(config: Path) -> Owner | None:
     """Return the user of the installed unit that serves *config*, unless that is root or does not exist."""
-    from tierd.doctor.service import find_unit_user
-    from tierd.doctor.systemd_unit import UNIT_DIRECTORIES, find_unit
+    from tierd.checks.doctor.service import UNIT_DIRECTORIES, find_unit, find_unit_user
 
     if (unit := find_unit(config, DEFAULT_CONFIG, UNIT_DIRECTORIES)) is None:
         return None

@@ -1,7 +1,8 @@
 """Options that several commands share, and the settings that they select."""
 
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import wraps
 from pathlib import Path
@@ -9,13 +10,23 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import UsageError
+from tierd.base.bounded_input import LimitExceeded, read_file
+from tierd.base.clock import format_iso
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.files import path_exists
 from tierd.cli.common.control_client import NoStateDirectory
-from tierd.cli.common.environment_file import apply_environment_file, find_environment_file
-from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, LocalPathType, PathListType, flatten
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import with_environment
+from tierd.cli.common.parameter_types import (
+    ChoiceType,
+    IntegerType,
+    ListType,
+    LocalPathType,
+    PathListType,
+    TimeType,
+    flatten,
+)
+from tierd.config import bucket
+from tierd.config.command_line import CommandLineOptions, with_environment
+from tierd.config.input_files import user_name
 from tierd.config.model import MODE_NAMES, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.remote.errors import AccessRefused
@@ -160,3 +171,130 @@ def require_bucket_url(settings: Settings) -> str:
     if settings.remote.url is None:
         raise UsageError("no bucket given: pass --remote URL")
     return settings.remote.url
+
+
+# --- `--as-of`, with which a command reads a versioned bucket as it was. `pass_options` passes it to the settings.
+as_of_option = click.option(
+    "--as-of",
+    "as_of_ms",
+    metavar="TIME",
+    type=TimeType(),
+    help="Read a versioned S3 bucket as it was at TIME, before objects were deleted or overwritten.",
+)
+
+
+def print_as_of_note(settings: Settings) -> None:
+    """Give the context of the messages that follow. They come from readers, which do not know of the option."""
+    if settings.as_of_ms is not None:
+        click.echo(
+            "note: the output, with any deadlines and the archive's end, describes the bucket as it was; "
+            f"add --as-of {format_iso(settings.as_of_ms)} to any command that it suggests",
+            err=True,
+        )
+
+
+# --- Finds the bucket of a command that only reads it.
+def add_stored_remote(settings: Settings) -> Settings:
+    """Like `with_stored_remote`, but a bucket that is given by URL can be read even if the registry is unreadable."""
+    from tierd.daemon.remote_binding import with_stored_remote  # slow to import
+
+    try:
+        return with_stored_remote(settings)
+    except StartRefused, OSError:
+        if settings.remote.url is None:
+            raise
+        return settings
+
+
+# --- Gives a command the service's credentials, from the file that the systemd unit names in EnvironmentFile=.
+MAX_BYTES = 1024 * 1024
+_ASSIGNMENT = re.compile(
+    r"""^[ \t]*(?:[#;].*|(\w+)[ \t]*=[ \t]*(?:'([^']*)'|"((?:[^"\\]|\\[\s\S])*)"|((?:[^\\\n]|\\[\s\S])*)))""",
+    re.MULTILINE | re.ASCII,
+)
+_EXPORT = re.compile(r"[ \t]*export[ \t]+(\w{1,100})=", re.ASCII)
+_MAX_REPORTED_LINES = 10
+_APPLIED = re.compile(r"(AWS|AZURE)_\w+|REQUESTS_CA_BUNDLE|TIERD_(?!CONFIG$)\w+|(?i:(https?|no)_proxy)")
+_AWS_CREDENTIALS = frozenset(
+    {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
+    | {"AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE"}
+)
+
+
+def environment_file_of(config: Path) -> Path:
+    """Return the path of the environment file that belongs to a configuration file: tierd.env for tierd.toml."""
+    return config.with_suffix(".env")
+
+
+def find_environment_file(config: Path | None) -> Path | None:
+    """Return the environment file that commands read with *config*, if it exists."""
+    if config is None or config.suffix != ".toml":
+        return None
+    return path if os.path.exists(path := environment_file_of(config)) else None
+
+
+def parse_environment_file(text: str) -> dict[str, str]:
+    """Parse assignments as systemd does. Other lines are skipped."""
+    variables = {}
+    for name, single_quoted, double_quoted, bare in _ASSIGNMENT.findall(text):
+        if name:
+            variables[name] = (
+                single_quoted
+                + re.sub(r'\\(?:\n|(["\\`$]))', r"\1", double_quoted)
+                + re.sub(r"\\(?:\n|(.))", r"\1", bare.rstrip())
+            )
+    return variables
+
+
+def select_variables(variables: Mapping[str, str], environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables to add to *environ*. Its own take precedence, and two sets of credentials are not mixed."""
+    kept = set(environ).union(
+        *(names for names in (_AWS_CREDENTIALS, bucket.CREDENTIAL_VARIABLES) if any(map(environ.get, names)))
+    )
+    return {
+        name: value
+        for name, value in variables.items()
+        if _APPLIED.fullmatch(name) and name not in kept and "\0" not in value
+    }
+
+
+def apply_environment_file(config: Path) -> None:
+    """Add the variables of *config*'s environment file, if there is one, to this process until the command ends."""
+    if (path := find_environment_file(config)) is None:
+        return
+    added = select_variables(read_environment_file(path), os.environ)
+    os.environ.update(added)
+    click.get_current_context().call_on_close(lambda: [os.environ.pop(name, None) for name in added])
+
+
+def read_environment_file(path: Path) -> dict[str, str]:
+    """Return the variables that the file assigns. One that cannot be read or trusted has none."""
+    return parse_environment_file(_read(path))
+
+
+def find_ignored_lines(path: Path) -> list[str]:
+    """Return a warning for each of the first lines that start with `export`. No warning contains a value."""
+    unassigned = _ASSIGNMENT.sub(lambda match: "\n" * match[0].count("\n"), _read(path, quiet=True))
+    return [
+        f"{path}, line {number}: {match[1]} is ignored, as it is by systemd: remove `export`"
+        for number, line in enumerate(unassigned.split("\n"), 1)
+        if (match := _EXPORT.match(line))
+    ][:_MAX_REPORTED_LINES]
+
+
+def _read(path: Path, *, quiet: bool = False) -> str:
+    try:
+        owner = path.stat().st_uid
+    except OSError:
+        return ""
+    try:
+        if owner in (0, os.geteuid()):  # AWS variables can name a program to run, so the file must be trusted
+            return read_file(path, MAX_BYTES).decode("utf-8-sig", "surrogateescape")
+        reason = f"it belongs to user {user_name(owner)}, not to root or this user"
+    except LimitExceeded as error:
+        reason = error.reason
+    except OSError as error:
+        reason = str(error.strerror)
+    if not quiet and ("INVOCATION_ID" not in os.environ or os.isatty(2)):  # systemd has read the file for a service
+        click.echo(f"warning: ignoring {path}: {reason}", err=True)
+    return ""

@@ -10,7 +10,7 @@ import click
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
-from tierd.status.findings import StatusFinding, group_findings
+from tierd.status.problems import StatusFinding, group_findings
 from tierd.status.text import format_reason, size
 
 if TYPE_CHECKING:

@@ -15,12 +15,21 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.config.location_types import Addresses, HostPort
-from tierd.config.paths import URL_SCHEME, parse_path, split_paths
 from tierd.config.problems import quote_value
-from tierd.config.spelling import normalize, parse_choice, parse_list
 from tierd.config.times import parse_time_ms
-from tierd.config.units import parse_byte_rate, parse_bytes, parse_integer, parse_ms, parse_percent, parse_rate, show_ms
-from tierd.config.urls import parse_bucket_url
+from tierd.config.units import (
+    normalize,
+    parse_byte_rate,
+    parse_bytes,
+    parse_choice,
+    parse_integer,
+    parse_list,
+    parse_ms,
+    parse_percent,
+    parse_rate,
+    show_ms,
+)
+from tierd.config.urls import URL_SCHEME, parse_bucket_url, parse_path, split_paths
 from tierd.config.value_types import LONG_MAX, UNLIMITED_WORDS
 
 _PARTITION = re.compile(r"(?P<topic>.+)[-:/](?P<partition>[0-9]{1,10})")

@@ -6,16 +6,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
-from tierd.archive.records.selection import Selection
-from tierd.archive.records.unverified import summarize_unverified
 from tierd.base.text import printable
-from tierd.remote.status.unverified import UnverifiedRange
+from tierd.query.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered, summarize_unverified
+from tierd.query.records.selection import Selection
+from tierd.remote.format.notices import UnverifiedRange
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from tierd.archive.records.reader import RecordReader
+    from tierd.query.records.reader import RecordReader
 
 _MAX_MESSAGE_CHARS = 2000
 

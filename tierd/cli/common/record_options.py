@@ -5,28 +5,43 @@ import signal
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import wraps
 from typing import Any
 
 import click
 
 from tierd.api import Archive
-from tierd.archive.records.selection import Selection
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, UsageError
 from tierd.base.files import is_directory
-from tierd.cli.common.allocator import reuse_freed_buffers
-from tierd.cli.common.as_of_option import as_of_option, print_as_of_note
+from tierd.cli.common.bucket_scan import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.damage_advice import advising_on_damage
-from tierd.cli.common.options import include_deleted_option, location_options, remote_option, set_option
-from tierd.cli.common.parameter_types import ChoiceType, DurationType, IntegerType, PartitionListType, TimeType
-from tierd.cli.common.stored_remote import add_stored_remote
+from tierd.cli.common.options import (
+    add_stored_remote,
+    as_of_option,
+    include_deleted_option,
+    location_options,
+    print_as_of_note,
+    remote_option,
+    set_option,
+)
+from tierd.cli.common.parameter_types import (
+    ChoiceType,
+    DurationType,
+    IntegerType,
+    ListType,
+    PartitionListType,
+    TimeType,
+    flatten,
+)
 from tierd.cli.common.thaw_options import print_thaw_hint, suggesting_thaw
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import selects_installation
+from tierd.config.command_line import CommandLineOptions, selects_installation
 from tierd.config.load import load_for_reading
 from tierd.config.model import Settings
+from tierd.config.topic_names import is_pattern
+from tierd.query.export.record_formats import Encoding
+from tierd.query.records.selection import Selection
 
 _OFFSET = IntegerType()
 _SELECTION_OPTIONS = (
@@ -199,3 +214,43 @@ def locate_archive(options: CommandLineOptions) -> tuple[Settings, str]:
     if (options.data or options.state) and not is_directory(settings.state_dir):
         raise NoStateDirectory(settings.state_dir)
     raise UsageError("no bucket given: pass --remote URL, -c FILE or --data DIR")
+
+
+# --- The arguments with which `tierd replay` and `tierd export` select their topics.
+@dataclass(frozen=True, slots=True)
+class TopicArguments:
+    wanted: tuple[str, ...]
+    """Names and patterns. Empty for all topics."""
+    excluded: tuple[str, ...]
+
+    @property
+    def single(self) -> str | None:
+        """The name, if the command has the form for one topic. That does not depend on what the archive holds."""
+        is_single = len(self.wanted) == 1 and not self.excluded and not is_pattern(self.wanted[0])
+        return self.wanted[0] if is_single else None
+
+
+def topic_arguments(command: Callable[..., int]) -> Callable[..., int]:
+    """Add TOPIC..., --all and --exclude-topic, and pass them as the keyword argument `topics`."""
+
+    @click.argument("topic", nargs=-1)
+    @click.option("--all", "is_all", is_flag=True, help="Select all topics, instead of names or patterns as TOPIC.")
+    @click.option("--exclude-topic", "excluded", metavar="PATTERN", type=ListType(), multiple=True, callback=flatten,
+                  help="Omit matching topics; may be repeated.")  # fmt: skip
+    @wraps(command)
+    def wrapper(*arguments: Any, topic: tuple[str, ...], is_all: bool, excluded: tuple[str, ...], **values: Any) -> int:
+        if is_all == bool(topic):
+            raise UsageError("TOPIC and --all cannot be combined" if is_all else "no topic given: pass TOPIC or --all")
+        wanted = tuple(name for text in topic for name in text.split(",") if name) or topic
+        return command(*arguments, topics=TopicArguments(wanted, excluded), **values)
+
+    return wrapper
+
+
+# --- The option --encoding of the commands that write records as text.
+encoding_option = click.option(
+    "--encoding",
+    type=ChoiceType(Encoding),
+    default=Encoding.UTF8.value,
+    help="How keys and values are written; utf8 marks bytes that are not UTF-8. Default: utf8.",
+)

@@ -12,11 +12,11 @@ import click
 from tierd.base.errors import Archived
 from tierd.cli.common.command_line import parse_running_command
 from tierd.cli.common.parameter_types import ChoiceType, DaysType
-from tierd.remote.store_factory import Bucket
-from tierd.remote.wrappers.frozen_keys import find_frozen_keys
+from tierd.remote.stores.factory import Bucket
+from tierd.remote.wrappers.read_only import find_frozen_keys
 
 if TYPE_CHECKING:
-    from tierd.tools.thaw.needed_objects import Rehearsal
+    from tierd.recovery.thaw.needed_objects import Rehearsal
 
 _TIERS = ("Standard", "Bulk", "Expedited")
 _DEFAULT_DAYS = 7

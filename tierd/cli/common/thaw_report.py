@@ -7,17 +7,23 @@ from typing import TYPE_CHECKING
 import click
 
 from tierd.base.clock import SystemClock, format_utc
-from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, UsageError
 from tierd.base.text import counted, printable
 from tierd.cli.common.output import print_json, progress_bars
 from tierd.cli.common.read_notes import print_message
-from tierd.remote.backends import backend_of, describe_backend
-from tierd.remote.features.glacier import AZURE_ARCHIVE, GlacierStore, as_glacier_store
-from tierd.remote.store_factory import Bucket
+from tierd.recovery.thaw.needed_objects import (
+    NeededObjects,
+    Rehearsal,
+    ThawSummary,
+    find_cold_objects,
+    find_earliest,
+    request_objects,
+    run_rehearsal,
+)
+from tierd.remote.features.server import backend_of, describe_backend
+from tierd.remote.features.versioning import AZURE_ARCHIVE, GlacierStore, as_glacier_store
+from tierd.remote.stores.factory import Bucket
 from tierd.status.text import size
-from tierd.tools.thaw.needed_objects import NeededObjects, Rehearsal, find_cold_objects, run_rehearsal
-from tierd.tools.thaw.retrieval import ThawSummary, find_earliest, request_objects
 
 if TYPE_CHECKING:
     from tierd.cli.common.thaw_options import Thaw

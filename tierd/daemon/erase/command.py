@@ -10,24 +10,22 @@ import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, replace
 
-from tierd.base.backoff import Backoff
-from tierd.base.disk import Disk
-from tierd.base.errors import TierdError, UsageError
-from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.errors import Exit, TierdError, UsageError, exit_code_for
+from tierd.base.files import Disk
+from tierd.base.retry import Backoff
 from tierd.base.text import printable
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.config.modes import mode_of
 from tierd.config.state_files import ERASURES
 from tierd.config.topic_precedence import is_internal
+from tierd.daemon.control_socket import Progress, Request, Response
+from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
-from tierd.daemon.erase_journal import EraseJournal
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient, abort_on_error
 from tierd.storage.format.file_names import is_topic
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
-from tierd.tierer.waiting import abort_on_error
-from tierd.tiering.model.command_results import ProgressCallback
-from tierd.tiering.model.erasure import (
+from tierd.tiering.erase.plan import (
     ErasePlan,
     EraseResult,
     EraseTarget,
@@ -36,7 +34,7 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     TopicLiveness,
 )
-from tierd.web.control_socket import Progress, Request, Response
+from tierd.tiering.interface.command_results import ProgressCallback
 
 log = logging.getLogger(__name__)
 

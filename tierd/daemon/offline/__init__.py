@@ -1,1 +1,1 @@
-"""Work on the files of a stopped daemon: status, why, retention preview, topic id assignment and restore."""
+"""Work on the files of a stopped daemon: status, why, retention preview and topic id assignment."""

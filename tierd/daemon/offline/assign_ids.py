@@ -9,18 +9,18 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.files import Disk, write_atomically
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.config.topic_precedence import is_internal
-from tierd.remote.metadata.topic_ids import read_topic_ids
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.topic_files import read_topic_ids
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import PARTITION_METADATA
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.fs.node_and_topic_ids import generate_id, kafka_cluster_id, read_topic_id
 from tierd.storage.recovery.directory_inspection import list_log_directory
-from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
+from tierd.tiering.topic_ids import TopicIdResolution, resolve_topic_id
 
 
 class IdOrigin(StrEnum):

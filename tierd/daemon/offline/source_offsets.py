@@ -14,8 +14,10 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, TopicPartition
 from tierd.broker.groups.log_replay import GroupReplay
 from tierd.config.topic_names import OFFSETS_TOPIC
-from tierd.remote.metadata.group_offset_files import GroupOffset
-from tierd.remote.metadata.kafka_group_offsets import LogPosition
+from tierd.protocol.offset_records import CommitKey
+from tierd.recovery.importing.group_offsets import OffsetsPartition, SourceOffsets
+from tierd.recovery.importing.source_logs import Notice
+from tierd.remote.format.group_offsets import GroupOffset, LogPosition
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record
@@ -26,9 +28,6 @@ from tierd.storage.recovery.directory_inspection import (
     measure_segment,
     resolve_files,
 )
-from tierd.tools.importing.group_offsets import OffsetsPartition, SourceOffsets
-from tierd.tools.importing.source_logs import Notice
-from tierd.wire.offset_records import CommitKey
 
 _ATTEMPTS = 3
 _RETRY_PAUSE_S = 0.05

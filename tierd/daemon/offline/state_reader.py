@@ -11,29 +11,29 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.status_queries import read_scanned_partition, read_uploaded_partition
 from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.model import Settings
 from tierd.config.modes import find_stored_mode
-from tierd.config.source_policy import SourcePolicy
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 from tierd.config.topic_settings import TopicSettings
 from tierd.daemon.registry_state import stored_remote
-from tierd.remote.status.views import RemotePartition, Waiting, WaitReason
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.status_queries import read_scanned_partition, read_uploaded_partition
+from tierd.remote.format.views import RemotePartition, Waiting, WaitReason
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import read_checkpoint
-from tierd.storage.format.time_index import TimeIndex
+from tierd.storage.format.indexes import TimeIndex
+from tierd.storage.format.metadata_files import read_checkpoint
 from tierd.storage.fs.database import DatabaseDamaged
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.recovery.directory_inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
-from tierd.storage.segment.first_append import estimate_first_append_ms
+from tierd.storage.segment.segment_list import estimate_first_append_ms
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.source_policies import load_policies
+from tierd.tiering.context.source_policies import load_policies
 from tierd.tiering.retention.preview import remote_only_view
 
 STOPPED = Waiting(WaitReason.UNKNOWN, "tierd is not running")

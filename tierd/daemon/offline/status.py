@@ -4,32 +4,33 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from tierd import __version__
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.refused_deletes import RefusedDeletes
-from tierd.archive.catalog.status_queries import list_accepted_gaps, list_deleted_topics
-from tierd.archive.inventory.open_notices import OpenNotices, load_open_notices, load_pending_notices
-from tierd.archive.inventory.served_topics import load_served_topics
-from tierd.archive.verify.last_failure import read_failure
 from tierd.base.clock import SystemClock
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.files import is_directory
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import build_waiting_row, list_remote_gaps, untiered
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.config.model import Settings
-from tierd.config.modes import Mode
+from tierd.config.modes import Mode, find_stored_mode
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, PAUSED, REGISTRY, SET_ASIDE
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.daemon.remote_binding import with_stored_remote
-from tierd.daemon.startup.startup_marker import is_starting
+from tierd.daemon.startup.progress import is_starting
 from tierd.mirror.saved_state import SavedState
-from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.status_queries import RefusedDeletes, list_accepted_gaps, list_deleted_topics
+from tierd.reader.inventory.bucket_poller import load_served_topics
+from tierd.reader.inventory.open_notices import OpenNotices, load_open_notices, load_pending_notices
+from tierd.reader.verify.last_result import read_failure
+from tierd.remote.format.heads import ALL_OFFSETS
 from tierd.status.document import (
     DirectoryRow,
     PartitionRow,
@@ -46,8 +47,10 @@ from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
 from tierd.storage.state.offset_gaps import GapFile, RecordedGaps
-from tierd.tiering.admin.deleted_records import list_from_catalog
-from tierd.tiering.core.upload_pause import read_pause
+from tierd.tiering.context.bucket_usage import read_pause
+from tierd.tiering.retention.deleted_records import list_from_catalog
+from tierd.tiering.upload.policy import uncopied
+from tierd.tiering.why import explain_retention, explain_upload, explanation_document
 
 _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/setup/import.md)"
 
@@ -198,3 +201,32 @@ def _partition_row(
         "oldest_unarchived_ms": age_ms,
         "waiting": build_waiting_row(waiting),
     }
+
+
+# --- The `tierd why` answers for a stopped daemon: that it is stopped, and what else would block each step.
+def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
+    """Explain from a stopped daemon's files what blocks a partition's next upload, eviction and remote delete.
+
+    The document has the same format as a running daemon's. Raise UsageError if neither tier has the partition.
+    """
+    now_ms, state = time.time_ns() // 1_000_000, StoredState(settings)
+    with open_catalog(settings) as catalog:
+        stored = next((stored for stored in state.partitions(catalog) if stored.name == name), None)
+        if stored is None or (view := stored.view()) is None:
+            if not find_stored_mode(settings).owns_logs:
+                raise UsageError(
+                    f"cannot explain {name}: in watch mode and archive mode, `tierd why` needs the running daemon; "
+                    "start it, or run `tierd status` for the last known offsets"
+                )
+            raise UsageError(f"there is no partition {name}; `tierd status` lists the partitions")
+        waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
+        lost = set() if catalog is None else LostSegments(catalog).ids(view.id)
+        local, remote = explain_retention(
+            catalog, view.id, view, lost, now_ms=now_ms, bucket_ms=now_ms, blocker=STOPPED, waiting=waiting
+        )
+    segments = uncopied(view, stored.copied_to)
+    is_lagging = state.defaults.mirrored or bool(segments) or view.log_end > (stored.copied_to or 0)
+    copy = explain_upload(view, waiting if is_lagging else None, segments)
+    answers = {"copy": copy, "local": local, "remote": remote}
+    documents = {question: explanation_document(why) for question, why in answers.items()}
+    return {**documents, "oldest_unarchived_ms": stored.find_unarchived_age_ms(now_ms)}

@@ -8,11 +8,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock, SystemClock
-from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, WrongStartOptions
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists
 from tierd.base.ids import TopicPartition
 from tierd.broker.broker import Broker
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
@@ -20,59 +18,54 @@ from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import OnMissing, PartitionManager
 from tierd.broker.partitions.registry import Registry, settings_for, topic_id_for
 from tierd.broker.partitions.repair_log import RepairLog
-from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
-from tierd.broker.topics.watch_mode import WatchedTopics
-from tierd.config.file_access import stat_nearest
+from tierd.broker.topics.read_only_modes import ArchivedTopics, WatchedTopics, remote_only_log_factory
+from tierd.broker.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
+from tierd.config.input_files import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, COPIES, REGISTRY, SET_ASIDE
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon import registry_state, remote_binding
-from tierd.daemon.claim_identity import new_identity
-from tierd.daemon.clock_files import restore_slow_periods
-from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.protection import require_intended_plain_text
-from tierd.daemon.startup import disaster_recovery, mirror_marker, power_failure
-from tierd.daemon.startup.cut_step import CutStep
-from tierd.daemon.startup.data_directories import DataDirectories, open_registry
-from tierd.daemon.startup.disaster_recovery import DisasterRecovery
-from tierd.daemon.startup.durability_check import check_stored_topics
-from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
-from tierd.daemon.startup.log_bounds import LogBoundsRecord
-from tierd.daemon.startup.promotion import Promotion, require_all_online
-from tierd.daemon.startup.recovery import Recovery
-from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.daemon.startup.repair_reports import report_repairs
-from tierd.daemon.startup.repeated_deletions import delete_replaced_topics
-from tierd.daemon.startup.startup_marker import mark_starting
-from tierd.daemon.startup.topic_id_lookup import (
+from tierd.daemon.clock_monitor import restore_slow_periods
+from tierd.daemon.registry_state import new_identity
+from tierd.daemon.reporting import MetadataBackupClient
+from tierd.daemon.startup import data_directories, disaster_recovery, power_failure
+from tierd.daemon.startup.data_directories import (
+    DataDirectories,
     TopicIdLookup,
     bucket_source,
     catalog_source,
     find_deletion,
     is_retired,
+    open_registry,
     sibling_source,
 )
-from tierd.ipc.spawn import SpawnedChild
-from tierd.remote.open_bucket import open_bucket
-from tierd.remote.status.views import ClaimState
+from tierd.daemon.startup.disaster_recovery import DisasterRecovery
+from tierd.daemon.startup.early_start import NO_FLAGS, StartFlags
+from tierd.daemon.startup.log_bounds import LogBoundsRecord
+from tierd.daemon.startup.progress import mark_starting
+from tierd.daemon.startup.promotion import CutStep, Promotion, require_all_online
+from tierd.daemon.startup.recovery import Recovery
+from tierd.daemon.startup.recovery_journal import RecoveryJournal
+from tierd.daemon.startup.repair_reports import delete_replaced_topics, report_repairs
+from tierd.daemon.startup.settings_check import check_stored_topics
+from tierd.daemon.tierer.client import Session, TiererClient
+from tierd.daemon.tierer.command_line import select_command
+from tierd.daemon.tierer.sessions import ArchiveSession, OwnSession, WatchSession
+from tierd.ipc.channel import SpawnedChild
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.recovery.protection import require_intended_plain_text
+from tierd.remote.format.views import ClaimState
+from tierd.remote.stores.factory import open_bucket
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.fs import ballast
 from tierd.storage.fs.database import require_unlocked
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.logdir.log_directory import DEFAULT_RESERVE_BYTES, LogDirectory
-from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_progress
-from tierd.tierer.archive_session import ArchiveSession
-from tierd.tierer.client import Session, TiererClient
-from tierd.tierer.command_line import select_command
-from tierd.tierer.own_session import OwnSession
-from tierd.tierer.watch_session import WatchSession
-from tierd.tiering.model.host_state import HostState
-from tierd.tiering.model.mirror_options import mirror_options
-from tierd.tiering.model.options import OpenRequest, Role, TiererOptions
-from tierd.tiering.model.watch_options import watch_options
-from tierd.tiering.startup.retired_logs import find_sole_copies_without_catalog
-from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
+from tierd.storage.segment.index_rebuild import LoadCancelled, OnProgress, no_progress
+from tierd.tiering.interface.options import OpenRequest, Role, TiererOptions, mirror_options, watch_options
+from tierd.tiering.interface.repairs import HostState
+from tierd.tiering.startup.log_divergence import find_sole_copies_without_catalog
 
 log = logging.getLogger(__name__)
 
@@ -200,17 +193,17 @@ class LocalStorage:
         settings, registry, paths = self.settings, self.registry, [directory.path for directory in self.directories]
         self.is_first_start = registry_state.stored_mode(registry) is None
         if self.flags.promote and self.is_first_start and not self.flags.recover:
-            mirror_marker.check_markers(settings, paths)
+            data_directories.check_markers(settings, paths)
         if self.flags.promote:
             recover = self.flags.recover
             self.needs_promotion = registry_state.needs_promotion(registry, settings.state_dir, recover=recover)
         if self.needs_promotion:
             return
         registry_state.require_mode(registry, settings.mode, settings.state_dir)
-        mirror_marker.check_markers(settings, paths)
+        data_directories.check_markers(settings, paths)
         registry_state.check_mode(registry, settings.mode, settings.state_dir)
         if mode_of(settings).mirrors_cluster:
-            mirror_marker.write_markers(self.disk, [*paths, settings.state_dir])
+            data_directories.write_markers(self.disk, [*paths, settings.state_dir])
 
     def _topic_ids(self) -> TopicIdLookup:
         settings = self.settings

@@ -6,20 +6,29 @@ disk, so nothing is written to it.
 
 import json
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.errors import CorruptFile, DiskFull, StartRefused, WrongStartOptions
-from tierd.base.files import match_paths, path_exists
-from tierd.broker.partitions.data_dirs import DataDir, unusable_data_dir
-from tierd.broker.partitions.offline import NO_DIRECTORY
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused, TierdError, WrongStartOptions
+from tierd.base.files import Disk, is_directory, match_paths, path_exists, write_atomically
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.broker.partitions.data_dirs import NO_DIRECTORY, DataDir, unusable_data_dir
 from tierd.broker.partitions.registry import Registry
-from tierd.config.model import Settings
-from tierd.storage.format.file_names import META_PROPERTIES, Suffix
+from tierd.config.model import MIRROR, RemoteSettings, Settings
+from tierd.config.modes import mode_of
+from tierd.config.state_files import MIRROR_MARKER
+from tierd.reader.catalog.catalog import Catalog
+from tierd.remote.format.topic_files import TopicFile, read_topic, read_topic_ids
+from tierd.remote.object_keys import TopicFileKey
+from tierd.remote.stores.factory import Bucket, open_bucket
+from tierd.storage.format.file_names import META_PROPERTIES, Suffix, parse_partition_directory
 from tierd.storage.format.metadata_files import ZOOKEEPER_VERSION, MetaProperties
-from tierd.storage.fs.node_and_topic_ids import read_identity
+from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id, read_identity, read_topic_id
 from tierd.storage.logdir.log_directory import LogDirectory
 
 log = logging.getLogger(__name__)
@@ -283,3 +292,177 @@ def known_directories(registry: Registry) -> dict[str, Path | None]:
 
 def open_registry(path: Path) -> Registry | None:
     return Registry.open(path) if path_exists(path) else None
+
+
+# --- The empty file that marks a mirror's directories, so that another --state cannot change their mode. Blocking.
+def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
+    """Raise StartRefused if one of the data directories *paths* has logs that the mode must not continue."""
+    is_mirror = mode_of(settings).mirrors_cluster
+    for path in filter(Path.is_dir, paths):
+        is_marked = path_exists(path / MIRROR_MARKER)
+        if is_marked and not is_mirror:
+            raise WrongStartOptions(
+                f"{path} is the data directory of a mirror: start it with its own --state, and with --mode mirror "
+                "or --promote. If that state is lost, start it as a mirror first, even if the source is gone. With the "
+                "source's address in --bootstrap or mirror.bootstrap",
+                ["--mode", MIRROR],
+                ["--promote", "--recover"],
+            )
+        if is_mirror and not is_marked and any(parse_partition_directory(entry.name) for entry in path.iterdir()):
+            raise StartRefused(
+                f"{path} has partitions that are not a mirror's: pass an empty directory as --data (to archive a "
+                "Kafka broker's own directory, use --mode watch). If they are this mirror's, create the empty file "
+                f"{path / MIRROR_MARKER} again"
+            )
+
+
+def write_markers(disk: Disk, paths: Iterable[Path]) -> None:
+    for path in paths:
+        if not path_exists(path / MIRROR_MARKER):
+            write_atomically(disk, path / MIRROR_MARKER, b"")
+
+
+def remove_markers(disk: Disk, paths: Iterable[Path]) -> None:
+    for path in paths:
+        if path_exists(path / MIRROR_MARKER):
+            disk.unlink(path / MIRROR_MARKER)
+            disk.fsync_dir(path)
+
+
+# --- Finds the topic id of a partition directory whose `partition.metadata` is missing.
+# The sources are tried in this order: the registry, the topic's other partitions, the catalog, the bucket. If two live
+# topics have had the name, no id is chosen, because a wrong id would join the log to another topic's segments.
+Source = Callable[[str], Iterable[Uuid]]
+"""Returns the ids of the live topics with a name. Raises TierdError or OSError if the source is unavailable."""
+
+
+class TopicIdLookup:
+    """A thread-safe, caching lookup of the topic id for a partition directory without `partition.metadata`.
+
+    It is the `topic_id_for` callback of `LogDirectory.load`.
+    """
+
+    def __init__(self, sources: Sequence[tuple[str, Source]]) -> None:
+        """*sources* are (name, function) pairs, tried in order. The name is used in log lines."""
+        self._sources = sources
+        self._lock = threading.Lock()
+        self._known: dict[str, Uuid | None] = {}
+
+    def __call__(self, partition: TopicPartition) -> Uuid | None:
+        with self._lock:
+            if partition.topic not in self._known:
+                self._known[partition.topic] = self._find(partition.topic)
+            return self._known[partition.topic]
+
+    def _find(self, topic: str) -> Uuid | None:
+        for name, source in self._sources:
+            try:
+                ids = set(source(topic))
+            except (TierdError, OSError) as error:
+                log.warning("cannot look up the topic id", extra={"topic": topic, "asked": name, "why": str(error)})
+                continue
+            if len(ids) == 1:
+                topic_id = ids.pop()
+                log.info("topic id found", extra={"topic": topic, "topic_id": str(topic_id), "asked": name})
+                return topic_id
+            if ids:
+                log.error("ambiguous topic id", extra={"topic": topic, "asked": name, "ids": sorted(map(str, ids))})
+                return None
+        return None
+
+
+def sibling_source(data_dirs: Iterable[Path]) -> Source:
+    """Return a function that finds a topic's ids in the directories of its other partitions."""
+    dirs = tuple(data_dirs)
+
+    def ids(topic: str) -> Iterator[Uuid]:
+        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if is_directory(entry)):
+            partition = parse_partition_directory(directory.name)
+            if partition is not None and partition.topic == topic:
+                topic_id = read_topic_id(directory)
+                if topic_id is not None:
+                    yield topic_id
+
+    return ids
+
+
+def catalog_source(path: Path) -> Source:
+    """Return a function that finds the ids of live topics with a given name in the catalog.
+
+    It finds none for an adopted topic, because only the bucket records whether tierd assigned that id.
+    """
+
+    def ids(topic: str) -> list[Uuid]:
+        if not path_exists(path):
+            return []
+        with closing(Catalog.open(path)) as catalog:
+            live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
+            return [] if any(row.adopted for row in live) else [row.topic_id for row in live]
+
+    return ids
+
+
+def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
+    """Return a function that finds a topic's ids in the bucket. It blocks for up to the bucket's request timeouts."""
+
+    def ids(topic: str) -> list[Uuid]:
+        if remote.url is None:
+            return []
+        with open_bucket(remote.url, remote, disk, clock) as bucket:
+            return list(_live_topic_ids(bucket, topic))
+
+    return ids
+
+
+def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
+    """Yield the ids of the live topics named *topic* in the bucket, or nothing if it has an id history for that name.
+
+    An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first.
+    """
+    if read_topic_ids(bucket.store, bucket.keys, topic)[0].histories:
+        return
+    for info in bucket.store.list(f"{bucket.keys.topics_folder}{topic}-"):
+        key = bucket.keys.parse(info.key)
+        # Version 0.1.0 also wrote topic files for topics without an id.
+        if isinstance(key, TopicFileKey) and key.topic == topic and key.topic_id != placeholder_topic_id(topic):
+            file = read_topic(bucket.store, bucket.keys, topic, key.topic_id)
+            if file is not None and file.deleted_ms is None:
+                yield key.topic_id
+
+
+def is_retired(open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid) -> bool:
+    """Return whether the bucket says that a mirror has ended this history of a topic. Blocking."""
+    file = _read_topic_file(open_remote, topic, topic_id)
+    return file is not None and file.retired_ms is not None
+
+
+def find_deletion(
+    catalog_path: Path, open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid
+) -> int | None:
+    """Return when a topic was deleted according to the catalog or the bucket, or None if neither says so. Blocking."""
+    try:
+        if path_exists(catalog_path):
+            with closing(Catalog.open(catalog_path)) as catalog:
+                if (known := catalog.topic(topic_id)) is not None and known[0].deleted_ms is not None:
+                    return known[0].deleted_ms
+    except (TierdError, OSError) as error:
+        log.warning(
+            "cannot check in the catalog whether the topic was deleted", extra={"topic": topic, "why": str(error)}
+        )
+    file = _read_topic_file(open_remote, topic, topic_id)
+    return None if file is None else file.deleted_ms
+
+
+def _read_topic_file(
+    open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid
+) -> TopicFile | None:
+    if open_remote is None:
+        return None
+    try:
+        with open_remote() as bucket:
+            return read_topic(bucket.store, bucket.keys, topic, topic_id)
+    except (TierdError, OSError) as error:
+        log.warning(
+            "cannot check in the bucket whether the topic was deleted", extra={"topic": topic, "why": str(error)}
+        )
+        return None

@@ -9,26 +9,30 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable, StartRefused, WrongStartOptions
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.broker.topics.replication import accept_cluster_factors
-from tierd.config.authorization import AccessSettings
+from tierd.broker.topics.manager import accept_cluster_factors
+from tierd.config.listeners import AccessSettings
 from tierd.daemon import registry_state
-from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup.archived_groups import publish_promotion, restore_archived_groups
-from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
-from tierd.daemon.startup.kafka_settings import apply_kafka_settings
+from tierd.daemon.reporting import MetadataBackupClient
+from tierd.daemon.startup.kafka_metadata import (
+    apply_kafka_settings,
+    import_access,
+    publish_promotion,
+    read_kafka_access,
+    restore_archived_groups,
+)
 from tierd.daemon.startup.repair_reports import report_notes
-from tierd.remote.status.views import ClaimState
+from tierd.daemon.tierer.client import TiererClient
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.tierer.client import TiererClient
-from tierd.tiering.model.options import OpenReport
-from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tools.restore.access_policy import ArchivedAccess
+from tierd.tiering.interface.options import OpenReport
+from tierd.tiering.interface.repairs import Repair, RepairKind
+from tierd.tiering.snapshots.restore_policy import ArchivedAccess
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Describes the transactions that committed after the cut, in the logs that survived a loss. Event loop thread only.
 
 `recovery.py` explains the terms. Each of these may have had records or offsets in a lost log, unless the coordinator's
-log disproves that (`broker/transactions/intact_commits.py`). Two kinds of unverified range report it:
+log disproves that (`broker/transactions/recovery.py`). Two kinds of unverified range report it:
 
 - A *kept tail* has their records. They may be incomplete, or a group that returned to the cut may write them again.
 - A *group ahead* has the input whose offsets they committed. Its results may be lost, and the group does not repeat it.
@@ -11,20 +11,22 @@ An open transaction whose marker or decision may be lost has an unknown *transac
 
 import logging
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
-from tierd.broker.groups.transactional_commits import OffsetAdvance, read_offset_advances
+from tierd.broker.groups.log_replay import OffsetAdvance, read_offset_advances
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.transactions.intact_commits import find_intact_producers
-from tierd.broker.transactions.log_scan import find_committed
+from tierd.broker.transactions.recovery import find_committed, find_intact_producers, list_committers
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.state.producer_state import CompletedTxn
+from tierd.tiering.interface.options import LastCut
+from tierd.tiering.interface.repairs import Repair
 
 log = logging.getLogger(__name__)
 
@@ -163,3 +165,41 @@ def _describe_groups_ahead(
 
 def _name_producers(producer_ids: Iterable[int], names: Mapping[int, str]) -> tuple[str, ...]:
     return tuple(sorted({names.get(producer_id, f"producer id {producer_id}") for producer_id in producer_ids}))
+
+
+# --- Finds the transactions that a recovery can commit in a lost log, although it has lost their marker.
+# With `tierd.acks.durability=bucket`, a batch is acknowledged only once the bucket has it, and a transaction is
+# complete only once the bucket has its markers. If such a log has a transaction open at the cut, its producer has
+# therefore begun no later one. A COMMIT marker of that producer after the cut, in any surviving log, ends this very
+# transaction, and the lost log has all its records. Event loop thread only; `recovery.py` explains the terms.
+async def find_unconfirmed_commits(
+    partitions: PartitionManager, lost: Iterable[PartitionId], tails: Iterable[Repair], cut: LastCut
+) -> list[tuple[Partition, ProducerEntry]]:
+    """Return the transactions that are open in a lost log, but that a surviving log shows as committed.
+
+    *tails* must begin at this *cut*. Those in the journal may be older, and have earlier commits.
+    """
+    logs = filter(None, map(partitions.by_id, sorted(lost)))
+    candidates = [(partition, producer) for partition in logs for producer in _iter_open_at_cut(partition, cut)]
+    committers: set[int] = set()
+    for tail in tails if candidates else ():
+        if (survivor := partitions.by_id(tail.part)) is None:
+            continue
+        try:
+            committers |= await list_committers(survivor.log, tail.start, cut.time_ms)
+        except (TierdError, OSError) as error:
+            log.error("cannot read the last transactions: %s", error, extra={"partition": str(survivor)})
+    return [(partition, producer) for partition, producer in candidates if producer.producer_id in committers]
+
+
+def _iter_open_at_cut(partition: Partition, cut: LastCut) -> Iterator[ProducerEntry]:
+    """Leave out a transaction that has begun in a segment after the cut, or whose records a gap may have had."""
+    local_log = partition.log
+    if not local_log.settings.waits_for_bucket:
+        return
+    for producer in local_log.producers:
+        if (first_offset := producer.txn_first_offset) is None:
+            continue
+        has_later_gap = any(stop > first_offset for _, stop in local_log.gaps)
+        if first_offset < cut.logged_ends.get(partition.id, 0) and not has_later_gap:
+            yield producer

@@ -1,17 +1,19 @@
 """Reports startup progress to systemd and the log, extends systemd's start timeout, and interrupts slow phases."""
 
 import asyncio
+import fcntl
 import logging
+import os
+import socket
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
-from tierd.storage.segment.load_progress import LoadCancelled, LoadProgress
-from tierd.web.systemd_notify import SystemdNotifier
+from tierd.storage.segment.index_rebuild import LoadCancelled, LoadProgress
 
 log = logging.getLogger(__name__)
 
@@ -99,3 +101,78 @@ class StartupProgress:
             if quiet_s >= LOG_INTERVAL_S:
                 log.info(text)
                 quiet_s = 0.0
+
+
+# --- Shows commands that a daemon is starting, until its control socket is open.
+# The marker is a lock on the state directory itself, so it needs no disk space and ends with the process. A file system
+# that refuses the lock does not prevent a startup.
+@contextmanager
+def mark_starting(state_dir: Path) -> Iterator[None]:
+    """Make `is_starting` return True during the block."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            stack.enter_context(_lock(state_dir, fcntl.LOCK_EX))
+        yield
+
+
+def is_starting(state_dir: Path) -> bool:
+    try:
+        with _lock(state_dir, fcntl.LOCK_SH):
+            return False
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+
+
+@contextmanager
+def _lock(directory: Path, kind: int) -> Iterator[None]:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(fd, kind | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(fd)
+
+
+# --- systemd notifications (sd_notify(3)): one datagram per event to $NOTIFY_SOCKET, if that is set.
+class SystemdNotifier:
+    """Sends READY, STATUS, WATCHDOG and STOPPING. It never blocks: a message is dropped if systemd's queue is full."""
+
+    def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
+        path = environment.get("NOTIFY_SOCKET", "")
+        self._address = "\0" + path[1:] if path.startswith("@") else path
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) if path else None
+        if self._socket is not None:
+            self._socket.setblocking(False)
+        watched = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+        limit_us = int(environment.get("WATCHDOG_USEC", "0")) if watched else 0
+        self.watchdog_interval_s: float | None = limit_us / 2_000_000 if limit_us else None
+        """How often the event loop must call `watchdog`, or None if the watchdog is disabled."""
+
+    def ready(self, status: str) -> None:
+        self._send(f"READY=1\nSTATUS={status}")
+
+    def status(self, text: str) -> None:
+        self._send(f"STATUS={text}")
+
+    def watchdog(self) -> None:
+        self._send("WATCHDOG=1")
+
+    def stopping(self, status: str) -> None:
+        self._send(f"STOPPING=1\nSTATUS={status}")
+
+    def extend_timeout(self, by_ms: int) -> None:
+        """Ask for more time for a startup or shutdown that is making progress."""
+        self._send(f"EXTEND_TIMEOUT_USEC={by_ms * 1000}")
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    def _send(self, message: str) -> None:
+        if self._socket is None:
+            return
+        try:
+            self._socket.sendto(message.encode(), self._address)
+        except OSError:
+            return  # keep running while the service manager restarts

@@ -3,11 +3,11 @@
 A lost host, a lost disk, a rollback and a takeover differ only in which local logs are missing or outdated. The flags
 of `tierd serve` decide whether a startup may proceed; they select no other procedure. Every startup compares the data
 directories, the state directory and the bucket (`tiering/startup/comparison.py`), and applies the resulting repairs.
-After a restart or a crash there are none, and no producer is fenced. `runtime_ends.py` and `power_failure.py` cover the
+After a restart or a crash there are none, and no producer is fenced. `log_bounds.py` and `power_failure.py` cover the
 last seconds, which the state directory and the bucket do not know.
 
 The *cut* is the last instant of which the bucket has all partitions and group offsets. Lost logs return to it, but a
-surviving log keeps its *tail*, the records after the cut. `tiering/startup/recovery_policy.py` applies these rules:
+surviving log keeps its *tail*, the records after the cut. `tiering/startup/comparison.py` applies these rules:
 
 - The logs outrank the transaction coordinator. Its state is not in the bucket, so it may be older or newer than any
   log. A recovery ends all transactions and fences their producers (`broker/transactions/recovery.py`).
@@ -16,7 +16,7 @@ surviving log keeps its *tail*, the records after the cut. `tiering/startup/reco
 - Running clients continue. An idempotent producer's first batch may skip the sequence numbers of lost batches, and the
   new leader epoch shows consumers where a log was cut. Groups that may be outdated lose their members, who join again.
 
-`tiering/model/repairs.py` gives each kind of repair its phase and its handler. The phases run in this order:
+`tiering/interface/repairs.py` gives each kind of repair its phase and its handler. The phases run in this order:
 
     COMPARISON    The tierer repairs the bucket, and uploads what only the write-ahead log has. The daemon records the
                   findings (`recovery_journal.py`), because the later phases remove their evidence.
@@ -38,46 +38,45 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse
 
-from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import mark_restored
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.transactions.producer_ids import fence_earlier_ids
+from tierd.broker.transactions.ports import fence_earlier_ids
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import ERASURES
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon import registry_state
-from tierd.daemon.erase_journal import EraseJournal
-from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery, power_failure
+from tierd.daemon.erase.journal import EraseJournal
+from tierd.daemon.reporting import MetadataBackupClient
+from tierd.daemon.startup import metadata_recovery, power_failure
 from tierd.daemon.startup.disaster_recovery import DisasterRecovery, create_missing_topics
-from tierd.daemon.startup.durability_check import check_store
-from tierd.daemon.startup.kept_tails import describe_kept_tails, describe_unknown_outcomes
-from tierd.daemon.startup.log_bounds import LogBoundsRecord
-from tierd.daemon.startup.log_corrections import list_corrections
-from tierd.daemon.startup.lost_directory_files import LostDirectoryFiles
-from tierd.daemon.startup.offline_ends import OfflineEnds
+from tierd.daemon.startup.kept_tails import describe_kept_tails, describe_unknown_outcomes, find_unconfirmed_commits
+from tierd.daemon.startup.log_bounds import LogBoundsRecord, OfflineEnds, RuntimeEnds
+from tierd.daemon.startup.power_failure import LostDirectoryFiles
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.daemon.startup.repair_reports import report_lost_host, report_missing_cut, report_notes, report_repairs
-from tierd.daemon.startup.repeated_deletions import (
+from tierd.daemon.startup.repair_reports import (
     journal_repeated_erasures,
     keep_orphaned_records,
     keep_retired_records,
+    list_corrections,
+    report_lost_host,
+    report_missing_cut,
+    report_notes,
+    report_repairs,
 )
-from tierd.daemon.startup.runtime_ends import RuntimeEnds
-from tierd.daemon.startup.unconfirmed_commits import find_unconfirmed_commits
-from tierd.remote.status.unverified import UnverifiedOffsets
-from tierd.remote.status.views import Claim, ClaimState
-from tierd.storage.fs.runtime_directory import remove_orphaned_files
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
-from tierd.tiering.model.host_state import HostState
-from tierd.tiering.model.options import OpenReport
-from tierd.tiering.model.repairs import Phase, Repair, RepairKind, apply_repairs, select_repairs
+from tierd.daemon.startup.settings_check import check_store
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.remote.format.notices import UnverifiedOffsets
+from tierd.remote.format.views import Claim, ClaimState
+from tierd.storage.fs.temporary_directories import remove_orphaned_files
+from tierd.tiering.interface.options import OpenReport
+from tierd.tiering.interface.repairs import HostState, Phase, Repair, RepairKind, apply_repairs, select_repairs
 from tierd.tiering.startup.comparison import compare
 from tierd.tiering.startup.witnesses import StartKind, StateWitness, describe_data
 
@@ -129,8 +128,8 @@ class Recovery:
         self._is_mirror = mode_of(self.settings).mirrors_cluster
         self._is_replacement = self.lost_host is not None or self.promotion is not None
         compares_groups = not (self._is_mirror or self._is_replacement)
-        self._groups = group_recovery.find_baseline(self.partitions, self.local_epoch) if compares_groups else None
-        self._access = acl_recovery.find_baseline(self._registry)
+        self._groups = metadata_recovery.find_baseline(self.partitions, self.local_epoch) if compares_groups else None
+        self._access = metadata_recovery.find_access_baseline(self._registry)
         self._lost_directories = LostDirectoryFiles(self.disk, self.partitions)
         self.journal.add_missing(self._lost_directories.missing)
         self._lost_directories.add_missing(self.journal.missing)
@@ -183,8 +182,8 @@ class Recovery:
             has_inherited_logs=self._is_replacement or self.journal.must_fence,
             has_unreported_loss=bool(self.journal.lost),
             groups=self._groups,
-            earlier_groups=group_recovery.load_baselines(self._registry),
-            awaits_group_reset=bool(discarded_transactions.read_producers(self._registry)),
+            earlier_groups=metadata_recovery.load_baselines(self._registry),
+            awaits_group_reset=bool(metadata_recovery.read_producers(self._registry)),
             access=self._access.baseline,
         )
 
@@ -219,20 +218,22 @@ class Recovery:
             self.bounds.was_final = self.bounds.closed_epoch == self._last_epoch
         if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
             baseline = replace(self._groups, is_claimed=self._is_compared)
-            group_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
+            metadata_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
         if self._groups is not None and not self._is_compared:
             self.journal.add_outdated_shards(self._list_outdated_shards())
         if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:
-            acl_recovery.save_baseline(self._registry, self._access)
+            metadata_recovery.save_access_baseline(self._registry, self._access)
         if RepairKind.RESET_TRANSACTIONAL_OFFSETS in kinds:
-            discarded_transactions.record_producers(self.partitions, repairs)
+            metadata_recovery.record_producers(self.partitions, repairs)
         if RepairKind.REPEAT_ERASURE in kinds:
             journal_repeated_erasures(EraseJournal(self.settings.state_dir / ERASURES, self.disk), repairs)
 
     def _list_outdated_shards(self) -> Iterable[int]:
         """Return partitions of `__consumer_offsets`. An old snapshot may not even have that topic."""
         if not self._is_rolled_back:
-            return group_recovery.list_outdated_partitions(self.partitions, self._report.repairs, self.journal.missing)
+            return metadata_recovery.list_outdated_partitions(
+                self.partitions, self._report.repairs, self.journal.missing
+            )
         topic = self.partitions.topic(OFFSETS_TOPIC)
         return range(self.settings.offsets_topic_partitions if topic is None else topic.row.partitions)
 
@@ -247,12 +248,12 @@ class Recovery:
         self._record_run()
         backups = MetadataBackupClient(self.tierer)
         if self._access.baseline.epoch is None:
-            await acl_recovery.restore_pending(self._registry, backups, self.settings.access)
+            await metadata_recovery.restore_pending(self._registry, backups, self.settings.access)
         elif repairs:
-            note = await acl_recovery.restore_later(self._registry, backups, self._access)
+            note = await metadata_recovery.restore_later(self._registry, backups, self._access)
             report_notes(self.partitions.repair_log, [note] if note else [], self.partitions.clock.now_ms())
         if self._is_compared:
-            acl_recovery.release_baseline(self._registry)
+            metadata_recovery.release_access_baseline(self._registry)
 
     def _record_run(self) -> None:
         """Record this run's epoch. A registry that has missed earlier runs first makes up for them."""
@@ -264,7 +265,7 @@ class Recovery:
         if is_replaced or is_outdated:
             self._fence_earlier_ids()
         if is_replaced:
-            acl_recovery.mark_pending(self._registry, was_used=was_claimed)
+            metadata_recovery.mark_pending(self._registry, was_used=was_claimed)
         registry_state.record_epoch(self._registry, report.claim.epoch)
         if self._is_compared:
             registry_state.record_archive_id(self._registry, report.archive_id)
@@ -310,17 +311,17 @@ class Recovery:
             await self._restore_groups_from_bucket(repairs, self.tierer)
         may_any_log_be_outdated = Repair(RepairKind.CONTINUE_AFTER_LOSS) in self._report.repairs
         if may_any_log_be_outdated:
-            await group_recovery.remove_members(self.broker)
+            await metadata_recovery.remove_members(self.broker)
         if self._is_compared:
             may_all_be_lost = may_any_log_be_outdated and not self._is_mirror
             lost = [one.id for one in self.partitions] if may_all_be_lost else self.journal.lost
-            await group_recovery.lower_offsets_to_log_ends(self.broker, lost)
+            await metadata_recovery.lower_offsets_to_log_ends(self.broker, lost)
 
     async def _restore_groups_from_bucket(self, repairs: Sequence[Repair], tierer: TiererClient) -> None:
         backups = MetadataBackupClient(tierer)
         if outdated := select_repairs(repairs, RepairKind.RESTORE_GROUPS):
-            self.journal.add_groups(await group_recovery.restore_later_groups(self.broker, backups, outdated))
-        await discarded_transactions.reset_offsets(self.broker, backups)
+            self.journal.add_groups(await metadata_recovery.restore_later_groups(self.broker, backups, outdated))
+        await metadata_recovery.reset_offsets(self.broker, backups)
         if self.promotion is not None:
             await self.promotion.restore_groups(self.broker, tierer)
         if self.lost_host is not None:
@@ -404,7 +405,7 @@ class Recovery:
         self.bounds.try_save(self.bounds.capture(self.partitions))  # a discarded log may end below its recorded end
         if self._is_compared:
             self.journal.clear_loss(self.partitions)
-        group_recovery.withhold_groups(self.broker, self.journal.outdated_shards)
+        metadata_recovery.withhold_groups(self.broker, self.journal.outdated_shards)
         if self.promotion is not None:
             await self.promotion.complete(self.broker)
         if not self._is_mirror:
@@ -462,12 +463,12 @@ class Recovery:
     async def _try_finish(self) -> bool:
         """Delete the records that were kept until the bucket has this run's state. Return False to be called again."""
         try:
-            await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
+            await metadata_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
             self.journal.clear_loss(self.partitions)
-            group_recovery.withhold_groups(self.broker, frozenset())
-            await asyncio.to_thread(acl_recovery.release_baseline, self._registry)
+            metadata_recovery.withhold_groups(self.broker, frozenset())
+            await asyncio.to_thread(metadata_recovery.release_access_baseline, self._registry)
             is_reported = not self._lost_directories.list_unverified() or await self._store_findings()
-            return await group_recovery.release_baseline(self.broker) and is_reported
+            return await metadata_recovery.release_baseline(self.broker) and is_reported
         except (TierdError, OSError) as error:
             log.warning("cannot record that the startup is complete, will retry: %s", error)
             return False

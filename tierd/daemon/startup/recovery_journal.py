@@ -7,8 +7,8 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry
-from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs, select_repairs
+from tierd.remote.format.heads import ALL_OFFSETS
+from tierd.tiering.interface.repairs import Repair, RepairKind, list_added_logs, select_repairs
 
 _MISSING = "lost_directories"
 _LOST = "recovery.lost"

@@ -14,13 +14,13 @@ from tierd.base.files import path_exists
 from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.daemon import registry_state, remote_binding
-from tierd.daemon.claim_identity import new_identity
-from tierd.daemon.startup import disaster_recovery, mirror_marker
+from tierd.daemon.registry_state import new_identity
+from tierd.daemon.startup import data_directories, disaster_recovery
 from tierd.daemon.startup.assembly import LocalStorage
 from tierd.daemon.startup.data_directories import has_partitions
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.open_bucket import open_bucket
+from tierd.remote.format import claims
+from tierd.remote.format.claims import read_archive
+from tierd.remote.stores.factory import open_bucket
 from tierd.tiering.startup.owner_check import foreign_claim_error, require_no_archive, require_no_watch_nodes
 
 
@@ -68,7 +68,7 @@ class _Advice:
         changes_mode = "--mode" in self.refusal.add or "--promote" in self.refusal.add
         if changes_mode and storage.is_first_start and not self._has_local_data:
             paths = [directory.path for directory in storage.directories]
-            mirror_marker.remove_markers(storage.disk, [*paths, storage.settings.state_dir])
+            data_directories.remove_markers(storage.disk, [*paths, storage.settings.state_dir])
             registry_state.forget_mode(storage.registry)
 
     def check_remote(self) -> None:

@@ -6,7 +6,7 @@ are in use are not tested, because they depend on the moment and the user; `tier
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,29 +14,32 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.files import is_directory
-from tierd.broker.network.sasl.listener_config import load_token_validator
-from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.network.acceptor import PLAIN, Acceptor, resolve_local_address
+from tierd.broker.network.sasl.authenticator import load_token_validator
+from tierd.broker.network.tls import TlsListenerConfig
+from tierd.broker.partitions.bucket_commit import try_probe
+from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.file_access import advise_on_denied_access
+from tierd.config.input_files import advise_on_denied_access
 from tierd.config.load import NotCompared, SettingsReport
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, source_of
 from tierd.config.problems import SettingProblem, with_variable
 from tierd.config.serving import load_for_serving
-from tierd.config.setting_names import FIELDS
+from tierd.config.source_cluster import LINKS
 from tierd.config.state_files import REGISTRY
-from tierd.config.watch import LINKS
+from tierd.config.unknown_names import FIELDS
 from tierd.daemon import registry_state, remote_binding
-from tierd.daemon.protection import list_listener_problems, require_intended_plain_text
-from tierd.daemon.startup.data_directories import require_known_directory, with_adopted_node_id
-from tierd.daemon.startup.durability_check import check_stored_topics
-from tierd.daemon.startup.listen_addresses import check_address, list_addresses
-from tierd.daemon.startup.mirror_marker import check_markers
+from tierd.daemon.registry_state import last_epoch
+from tierd.daemon.startup.data_directories import check_markers, require_known_directory, with_adopted_node_id
 from tierd.kafka_client.client_properties import load_source_properties
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.store_factory import open_store
+from tierd.recovery.protection import list_listener_problems, require_intended_plain_text
+from tierd.remote.format.segment.keyring import load_key_ring
+from tierd.remote.format.views import ClaimState
+from tierd.remote.stores.factory import open_store
 from tierd.storage.fs.node_and_topic_ids import read_matching_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 
@@ -218,7 +221,7 @@ def _check_markers(settings: Settings, registry: Registry | None) -> None:
 
 def _check_log_dirs(settings: Settings) -> None:
     """Check that one log directory is readable, and that each readable one belongs to this node and can be linked."""
-    from tierd.watch.pins.usable_log_dirs import read_cluster_id  # slow to import
+    from tierd.watch.pins.pin_manager import read_cluster_id  # slow to import
 
     watch, cluster_id, unreadable = settings.watch, "", []
     for log_dir, pin_dir in zip(watch.log_dirs, watch.pin_dirs, strict=True):
@@ -238,3 +241,68 @@ def _check_log_dirs(settings: Settings) -> None:
             raise StartRefused(f"{pin_dir} is not on the file system of {log_dir}, as hard links require: {remedy}")
     if len(unreadable) == len(watch.log_dirs):
         raise StartRefused("; ".join([*unreadable, _OTHER_HOST]))
+
+
+# --- Refuses a startup that cannot provide `tierd.acks.durability=bucket`, for reasons that the settings do not show.
+def check_stored_topics(registry: Registry, settings: Settings) -> None:
+    """Raise StartRefused if the daemon's settings conflict with the durability of an existing topic.
+
+    Only a running daemon can change a topic. So one that is restored or lacks a suitable bucket rejects writes instead.
+    """
+    if settings.remote.url is None or last_epoch(registry) is None:
+        return
+    defaults = replace(settings.topic_defaults, has_conditional_writes=True)
+    for row in registry.topics():
+        conflict = defaults.find_durability_conflict(defaults.resolve(row.name, row.config, adopted=row.adopted))
+        if conflict is not None:
+            raise StartRefused(f"topic {row.name}: {conflict}; start with such settings, and change the topic first")
+
+
+async def check_store(partitions: PartitionManager, tier: RemoteTier) -> None:
+    """Raise StartRefused if the daemon's settings ask for that durability, and the server ignores conditions."""
+    configured = map(partitions.defaults.resolve, ("", *partitions.defaults.topics))
+    settings = next((settings for settings in configured if settings.waits_for_bucket), None)
+    if settings is not None and tier.claim.state is ClaimState.HELD:
+        await try_probe(partitions, tier)
+        if (conflict := partitions.defaults.find_durability_conflict(settings)) is not None:
+            raise StartRefused(conflict)
+
+
+# --- Checks the addresses on which the daemon listens.
+def list_addresses(settings: Settings) -> dict[str, HostPort]:
+    """Return the addresses by the path of their setting."""
+    addresses = {
+        f"{settings.find_listener_table(name)}.address": item.address for name, item in settings.endpoints.items()
+    }
+    if settings.http.address is not None:
+        addresses["http.address"] = settings.http.address
+    return addresses
+
+
+def require_free_addresses(settings: Settings) -> None:
+    """Open and close each address, without accepting a client. Raise like `Acceptor.open`. Event loop thread only.
+
+    systemd repeats a start that cannot listen. Each attempt must not load the logs and claim the bucket first.
+    """
+    checked: dict[str, HostPort] = {}
+    for path, address in list_addresses(settings).items():
+        try:
+            check_address(path, address, checked)
+            with closing(Acceptor(PLAIN, lambda *_: None)) as probe:
+                probe.open(address.host, address.port)
+        except TierdError as error:
+            error.args = (f"{path}: {error}",)
+            raise
+
+
+def check_address(path: str, address: HostPort, checked: dict[str, HostPort]) -> None:
+    """Check that the host is local and that no address in *checked* overlaps, and add it. Its port is not bound."""
+    own = HostPort(resolve_local_address(address.host, address.port), address.port)
+    for other_path, other in checked.items():
+        if own.port and own.port == other.port and (_covers(own, other) or _covers(other, own)):
+            raise StartRefused(f"{address} overlaps {other_path}; choose another port")
+    checked[path] = own
+
+
+def _covers(outer: HostPort, inner: HostPort) -> bool:
+    return outer.host == inner.host or (outer.is_wildcard and (":" in outer.host or ":" not in inner.host))

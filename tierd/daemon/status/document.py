@@ -2,27 +2,40 @@
 
 import asyncio
 import shlex
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict
-from typing import TypedDict
+from typing import Any, TypedDict
 
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
-from tierd.broker.monitoring.refused_writes import describe_throttling
+from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, describe_throttling, scan_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, list_archive_problems, query_outage
-from tierd.daemon.status.excluded_topics import list_excluded_topics
+from tierd.daemon.http.page import Snapshot
 from tierd.daemon.status.health_monitor import HealthMonitor
-from tierd.daemon.status.recovery_point import query_recovery
-from tierd.daemon.status.wal import add_logged_offsets, build_wal_row, list_wal_problems
-from tierd.status.clock import describe_clock_note
-from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
-from tierd.status.outage import build_failure_row
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
+from tierd.daemon.status.queries import (
+    POLLED_MAX_AGE_MS,
+    add_logged_offsets,
+    all_failures,
+    build_fleet_status,
+    build_wal_row,
+    list_archive_problems,
+    list_excluded_topics,
+    list_wal_problems,
+    query_cost,
+    query_outage,
+    query_recovery,
+)
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.status.document import TIERER_WAIT_S, BucketRow, FleetStatus, Row, StatusDocument
+from tierd.status.problems import build_failure_row
+from tierd.status.retention import describe_clock_note
+from tierd.status.summary import Summary
+from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
 
 class _ConditionKeys(TypedDict):
@@ -140,3 +153,82 @@ def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Seq
 
 async def _query_conditions(tierer: TiererClient | None) -> m.Conditions | None:
     return None if tierer is None else await tierer.query(m.GetConditions())
+
+
+# --- Collects what the status page shows, without holding up the broker's clients. Event loop thread only.
+_SNAPSHOT_MAX_AGE_MS = 5_000
+_SLOW_QUERY_MAX_AGE_MS = 60_000
+"""For the cost, which scans the catalog, and for the node reports, which are read from the bucket."""
+
+
+class SnapshotSource:
+    """Takes snapshots for the status page. All requests share one, and nothing runs while there are none."""
+
+    def __init__(self, broker: Broker, tierer: TiererClient | None, list_warnings: Callable[[], Sequence[str]]) -> None:
+        self._broker = broker
+        self._tierer = tierer
+        self._list_warnings = list_warnings
+        self._clock = clock = broker.partitions.clock
+        self._cost = SharedResult(self._query_cost, clock, _SLOW_QUERY_MAX_AGE_MS)
+        self._stored_fleet = SharedResult(self._query_stored_fleet, clock, _SLOW_QUERY_MAX_AGE_MS)
+        self.get = SharedResult(self._take_snapshot, clock, _SNAPSHOT_MAX_AGE_MS).get
+
+    async def _take_snapshot(self) -> Snapshot:
+        fleet = build_fleet_status(
+            self._tierer,
+            self._clock,
+            has_own_report=mode_of(self._broker.settings).follows_cluster,
+            read_stored=self._stored_fleet.get,
+        )
+        status = collect_status(
+            self._broker, self._tierer, self._list_warnings(), fleet, recovery_max_age_ms=POLLED_MAX_AGE_MS
+        )
+        document, cost = await asyncio.gather(status, self._cost.get())
+        summary = Summary(document)
+        for _ in summary.fill():
+            await asyncio.sleep(0)
+        rows = iter_yielding(document["excluded_topics"] or (), PARTITIONS_PER_TURN)
+        excluded = [ExcludedTopic(**row) async for row in rows if row["reason"] != "internal"]
+        exclusions = list(summarize_exclusions(excluded))
+        return Snapshot(summary=summary, taken_ms=self._clock.now_ms(), cost=cost, exclusions=exclusions)
+
+    async def _query_cost(self) -> Mapping[str, Any] | None:
+        if self._tierer is None or not self._tierer.ready:
+            return None
+        try:
+            async with asyncio.timeout(TIERER_WAIT_S):
+                return await query_cost(self._broker, self._tierer, month=None, by_topic=False)
+        except TierdError, TimeoutError:
+            return None
+
+    async def _query_stored_fleet(self) -> m.Fleet:
+        assert self._tierer is not None
+        async with asyncio.timeout(TIERER_WAIT_S):
+            return await self._tierer.call(m.GetFleet())
+
+
+# --- A cache for the result of one expensive query. Event loop thread only.
+class SharedResult[T]:
+    """Runs *query* on demand, and gives its result or error to all callers until *max_age_ms* after it has ended.
+
+    At most one query runs at a time. Cancelling a caller does not cancel it.
+    """
+
+    def __init__(self, query: Callable[[], Coroutine[Any, Any, T]], clock: Clock, max_age_ms: int) -> None:
+        self._query = query
+        self._clock = clock
+        self._max_age_ms = max_age_ms
+        self._task: asyncio.Task[T] | None = None
+        self._ended_ms = 0
+
+    async def get(self) -> T:
+        task = self._task
+        if task is None or (task.done() and self._clock.monotonic_ms() - self._ended_ms >= self._max_age_ms):
+            task = self._task = asyncio.create_task(self._run())
+        return await asyncio.shield(task)
+
+    async def _run(self) -> T:
+        try:
+            return await self._query()
+        finally:
+            self._ended_ms = self._clock.monotonic_ms()

@@ -8,33 +8,37 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd import __version__
-from tierd.archive.verify.last_failure import read_failure
-from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import list_problems, scan_problems
-from tierd.broker.monitoring.refused_writes import describe_throttling, list_refusal_conditions
+from tierd.broker.monitoring.problems import describe_throttling, list_problems, list_refusal_conditions, scan_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_archive_problems
-from tierd.daemon.status.recovery_point import POLLED_MAX_AGE_MS, build_recovery_samples, query_recovery
-from tierd.daemon.status.wal import build_wal_row, build_wal_samples, list_wal_problems
-from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import ClaimState
-from tierd.remote.wrappers.latency import BOUNDS_MS
-from tierd.status.clock import describe_clock_alarm
-from tierd.status.outage import Outage
-from tierd.status.problems import Problem, ProblemKind
+from tierd.daemon.http.metrics import Distribution, Health, HealthState, Sample, broker_samples, partition_samples
+from tierd.daemon.status.queries import (
+    POLLED_MAX_AGE_MS,
+    all_failures,
+    build_recovery_samples,
+    build_wal_row,
+    build_wal_samples,
+    export_failures,
+    list_archive_problems,
+    list_wal_problems,
+    query_recovery,
+)
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
+from tierd.protocol.codes import ApiKey
+from tierd.reader.verify.last_result import read_failure, read_last_success_ms
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.views import ClaimState
+from tierd.remote.wrappers.metering import BOUNDS_MS
+from tierd.status.problems import Outage, Problem, ProblemKind
+from tierd.status.retention import describe_clock_alarm
 from tierd.status.text import sanitize
 from tierd.storage.fs import ballast
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
-from tierd.tiering.core.bucket_usage import UsageRow
-from tierd.watch.model.pin_space import PinSpace
-from tierd.web.health import Health, HealthState
-from tierd.web.metrics import Distribution, Sample, broker_samples, partition_samples
-from tierd.wire.api_versions import ApiKey
+from tierd.tiering.context.bucket_usage import UsageRow
+from tierd.watch.model.replicas import PinSpace
 
 log = logging.getLogger(__name__)
 

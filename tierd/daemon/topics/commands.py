@@ -5,8 +5,8 @@ overrides. The second repeats those, and is refused if they are no longer curren
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import asdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from tierd.base.errors import TierdError, UsageError
@@ -16,14 +16,17 @@ from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import Topic
 from tierd.broker.partitions.registry import TopicRow
-from tierd.broker.topics.manager import TopicError
-from tierd.broker.topics.replication import ReplicaPolicy
+from tierd.broker.topics.manager import ReplicaPolicy, TopicError
 from tierd.config.modes import describe_mode
 from tierd.config.topic_changes import find_risks, shortens_local_retention, shortens_retention
 from tierd.config.topic_definitions import BY_NAME, LimitConflict
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
+from tierd.daemon.control_socket import Handler, Progress, Request, Response
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import TiererClient
 from tierd.daemon.topics.description import (
+    Policies,
     UnknownTopic,
     describe_topic,
     explain_exemptions,
@@ -32,14 +35,10 @@ from tierd.daemon.topics.description import (
     list_changes,
     summarize_topic,
 )
-from tierd.daemon.topics.impact import Impact, find_impact
 from tierd.daemon.topics.read_only_modes import require_own_mode
-from tierd.daemon.topics.source_policies import query_policies
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
-from tierd.tierer import messages as m
-from tierd.tierer.client import TiererClient
-from tierd.web.control_socket import Handler, Progress, Request, Response
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile
+from tierd.tiering.retention.preview import ChangedLog, ChangePreview, RemovedRange, preview_change
 
 _Document = dict[str, Any]
 _TOPICS_PER_TURN = 100
@@ -252,3 +251,53 @@ def _explain(error: TopicError) -> str:
             f"{option} -2 to follow the total limit"
         )
     return error.message
+
+
+# --- Collects the local and remote records that a change to a topic would delete or evict.
+_PARTITIONS_PER_TURN = 50
+
+
+@dataclass(slots=True)
+class Impact:
+    """The ranges that a change removes, by partition."""
+
+    deleted: list[RemovedRange] = field(default_factory=list)
+    evicted: list[RemovedRange] = field(default_factory=list)
+    unknown: list[str] = field(default_factory=list)
+    """Why partitions could not be previewed. Unless this is empty, the ranges are incomplete."""
+
+
+async def find_impact(
+    topic: Topic, settings: TopicSettings, tierer: TiererClient | None, *, now_ms: int, delete_all: bool = False
+) -> Impact:
+    """Preview the topic with *settings*, or its deletion. Event loop thread only."""
+    impact = Impact(unknown=[f"partition {n} is offline: {outage.reason}" for n, outage in topic.offline.items()])
+    partitions = [topic.partitions[number] for number in sorted(topic.partitions)]
+    for at in range(0, len(partitions), _PARTITIONS_PER_TURN):
+        await asyncio.sleep(0)
+        logs = []
+        for partition in partitions[at : at + _PARTITIONS_PER_TURN]:
+            try:
+                logs.append(ChangedLog(replace(partition.view(), settings=settings), partition.log.active_view()))
+            except (TierdError, OSError) as error:
+                impact.unknown.append(f"cannot read {partition}: {error}")
+        previews: Sequence[ChangePreview]
+        if tierer is None or not topic.settings.remote_storage_enable:
+            previews = [preview_change(log, (), now_ms=now_ms, delete_all=delete_all) for log in logs]
+        else:
+            try:
+                previews = await tierer.call_while_responsive(m.PreviewChange(tuple(logs), delete_all))
+            except TierdError as error:
+                impact.unknown.append(str(error))
+                break
+        impact.deleted += [preview.deleted for preview in previews if preview.deleted is not None]
+        impact.evicted += [preview.evicted for preview in previews if preview.evicted is not None]
+    return impact
+
+
+# --- Gets the cleanup policies of Kafka's topics from the tierer, for the commands that show retention.
+async def query_policies(tierer: TiererClient | None, mode: str) -> Policies:
+    """All policies are unknown while the tierer does not respond."""
+    if tierer is None or not describe_mode(mode).has_source:
+        return {}
+    return await tierer.query(m.GetSourcePolicies()) or {}

@@ -6,14 +6,13 @@ from typing import Any
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.partitions.registry import TopicRow
-from tierd.config.cleanup_policy import CleanupPolicy
-from tierd.config.mode_scope import WATCH_TOPIC_SETTINGS
+from tierd.config.cleanup_policy import CleanupPolicy, SourcePolicy, describe_exemption
+from tierd.config.mode_defaults import WATCH_TOPIC_SETTINGS
 from tierd.config.modes import describe_mode
-from tierd.config.source_policy import SourcePolicy, describe_exemption
 from tierd.config.topic_definitions import BY_NAME, SAME_AS_TOTAL, json_value
 from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
+from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings
 
 Policies = Mapping[Uuid, SourcePolicy]
 """The cleanup policies in Kafka, by topic id."""

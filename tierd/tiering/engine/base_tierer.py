@@ -8,53 +8,50 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.unloaded_pages import NotLoaded
-from tierd.base.clock import Clock
-from tierd.base.clock_guard import ClockGuard
-from tierd.base.clock_record import load_clock_record
-from tierd.base.disk import Disk
+from apscheduler.events import EVENT_JOB_ERROR, JobExecutionEvent
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
+
+from tierd.base.clock import Clock, SystemClock
+from tierd.base.clock_guard import ClockGuard, load_clock_record
 from tierd.base.errors import DiskFull
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import printable
 from tierd.config.state_files import CLOCK, PAUSED, SET_ASIDE
-from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
-from tierd.remote.status.views import RemoteStatus
-from tierd.remote.store_factory import Bucket
-from tierd.status.clock import describe_clock_alarm
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.unloaded_pages import NotLoaded
+from tierd.remote.format.failures import BUCKET_ERRORS, Failure, Operation
+from tierd.remote.format.views import RemoteStatus
+from tierd.remote.stores.factory import Bucket
+from tierd.status.retention import describe_clock_alarm
 from tierd.status.text import age
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.state.quarantine import Quarantine
-from tierd.tiering.admin.copy_command import CopyCommand
-from tierd.tiering.admin.evict_command import EvictCommand
-from tierd.tiering.admin.key_rotation import KeyRotation
-from tierd.tiering.admin.status import partition_statuses, status_notes
-from tierd.tiering.admin.why import Explanation
-from tierd.tiering.core.bucket_probe import check_bucket_config
-from tierd.tiering.core.claim_ownership import BucketClaimOwnership
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.ownership import Ownership
-from tierd.tiering.core.upload_pause import Pause, PauseResult, save_pause
-from tierd.tiering.engine.periodic_jobs import Job, PeriodicJobs
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.local_tier import LocalTier
-from tierd.tiering.model.options import TOPIC_CHECK_INTERVAL_MS, TiererOptions
-from tierd.tiering.repair.checker import IntegrityChecker
-from tierd.tiering.repair.full_check import FullCheck
+from tierd.tiering.commands import CopyCommand, EvictCommand
+from tierd.tiering.context.bucket_probe import check_bucket_config
+from tierd.tiering.context.bucket_usage import Pause, PauseResult, save_pause
+from tierd.tiering.context.claim_ownership import BucketClaimOwnership
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.failures import FailureTracker
+from tierd.tiering.fencing.ownership import Ownership
+from tierd.tiering.interface.options import TOPIC_CHECK_INTERVAL_MS, LocalTier, TiererOptions
+from tierd.tiering.key_rotation import KeyRotation
+from tierd.tiering.repair.checker import FullCheck, IntegrityChecker
 from tierd.tiering.repair.gap_manager import GapManager
-from tierd.tiering.repair.presence_check import PresenceCheck
-from tierd.tiering.repair.scheduled_verify import ScheduledVerifier
-from tierd.tiering.reports.notice_tracker import NoticeTracker
-from tierd.tiering.retention.emergency_drop import EmergencyDropper
-from tierd.tiering.retention.full_bucket import SpaceReclaimer
-from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
+from tierd.tiering.repair.presence_check import PresenceCheck, ScheduledVerifier
+from tierd.tiering.retention.emergency_drop import DiskSpaceMonitor, EmergencyDropper, SpaceReclaimer
 from tierd.tiering.retention.manager import RetentionManager
+from tierd.tiering.snapshots.report_writer import NoticeTracker
+from tierd.tiering.status import partition_statuses, status_notes
 from tierd.tiering.sweep.sweeper import Sweeper
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.why import Explanation
 
 log = logging.getLogger(__name__)
 
@@ -311,3 +308,114 @@ def _log_pause(before: Pause | None, after: Pause | None, now_ms: int) -> None:
         log.warning("uploads paused%s", f": {printable(after.why)}" if after.why else "")
     elif before is not None:
         log.info("uploads resumed after %s", age(now_ms - before.since_ms))
+
+
+# --- Runs periodic background jobs at intervals that are measured on the monotonic clock.
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+_MIN_STEP_MS = 50
+"""A smaller change in the difference between the two clocks is measurement noise."""
+_MAX_SLEEP_S = 5.0
+"""Bounds the delay if the wall clock steps while the scheduler computes its next wakeup."""
+
+
+class MonotonicScheduler(AsyncIOScheduler):  # type: ignore[misc]
+    """A scheduler whose interval jobs are not affected by steps of the wall clock.
+
+    APScheduler sleeps on the event loop's monotonic timer but stores wall clock deadlines. Each time it wakes, this
+    class first moves the deadlines by any step since the previous time.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(timezone="UTC")
+        self._clock = clock
+        self._wall_offset_ms = clock.now_ms() - clock.monotonic_ms()
+        self._watchdog: asyncio.TimerHandle | None = None
+
+    def wakeup(self) -> None:
+        if not self.running:
+            return
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+        self._watchdog = asyncio.get_running_loop().call_later(_MAX_SLEEP_S, self.wakeup)
+        now_ms = self._clock.now_ms()
+        step_ms = now_ms - self._clock.monotonic_ms() - self._wall_offset_ms
+        if abs(step_ms) >= _MIN_STEP_MS:
+            self._wall_offset_ms += step_ms
+            now = datetime.fromtimestamp(now_ms / 1000, UTC)
+            for job in self.get_jobs():
+                deadline = job.next_run_time + timedelta(milliseconds=step_ms)
+                job.modify(next_run_time=min(max(deadline, now), now + job.trigger.interval))
+        super().wakeup()
+
+
+class PeriodicJobs:
+    """Runs the tierer's background jobs, each at its own interval.
+
+    Event loop thread only. Runs of one job never overlap.
+
+    An error from the bucket is recorded as a failure and the job runs again. Any unexpected error is fatal.
+    """
+
+    def __init__(
+        self, stopping: Callable[[], bool], fatal: Callable[[BaseException], None] | None, failures: FailureTracker
+    ) -> None:
+        self._stopping = stopping
+        self._fatal = fatal
+        self._failures = failures
+        self._scheduler: MonotonicScheduler | None = None
+
+    def start(self, *jobs: tuple[Job, int], first_delays_ms: Mapping[Job, int] | None = None) -> None:
+        """Start the jobs. Each is given with its interval in milliseconds, which is also its default first delay."""
+        clock = SystemClock()
+        self._scheduler = scheduler = MonotonicScheduler(clock)
+        for job, every_ms in jobs:
+            delay_ms = (first_delays_ms or {}).get(job, every_ms)
+            scheduler.add_job(
+                self._wrap(job),
+                "interval",
+                seconds=every_ms / 1000,
+                next_run_time=datetime.fromtimestamp((clock.now_ms() + delay_ms) / 1000, UTC),
+                name=job.__qualname__,
+                coalesce=True,
+                max_instances=1,
+                misfire_grace_time=None,
+            )
+        scheduler.add_listener(self._on_job_error, EVENT_JOB_ERROR)
+        scheduler.start()
+
+    def stop(self) -> None:
+        if self._scheduler is not None:
+            # The shutdown is only queued. APScheduler logs an error for a job that it cancels before its first step.
+            self._scheduler.pause()
+            self._scheduler.shutdown(wait=False)
+
+    def _wrap(self, job: Job) -> Job:
+        """Wrap *job* so that it handles bucket errors, and so that cancellation at shutdown is not logged as a
+        failure."""
+
+        async def run() -> None:
+            if self._stopping():
+                return  # the job became due just as the catalog was closed
+            try:
+                await job()
+            except asyncio.CancelledError:
+                if not self._stopping():
+                    raise
+            except BUCKET_ERRORS as error:
+                log.warning("a scheduled job failed and will run again: %s", error, extra={"job": job.__qualname__})
+                self._failures.failed(Operation.MAINTENANCE, error, job)
+            else:
+                self._failures.succeeded(Operation.MAINTENANCE, job)
+
+        return run
+
+    def _on_job_error(self, event: JobExecutionEvent) -> None:
+        if self._stopping():
+            return  # shutdown cancels the running jobs
+        if isinstance(event.exception, DiskFull):
+            log.warning("a scheduled job failed for lack of disk space and will run again: %s", event.exception)
+            return
+        log.error("a scheduled job failed: %s", event.traceback)
+        if self._fatal is not None:
+            self._fatal(event.exception)

@@ -9,26 +9,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_memory import count_partitions_at_once
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import Head, update_head, with_erased_to
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.catalog.segment_scans import count_partitions_at_once
+from tierd.remote.format.heads import Head, update_head, with_erased_to
+from tierd.remote.format.topic_files import read_topic
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.expired_offsets import read_expiry
-from tierd.tiering.erase.expired_segments import read_expired_segments
-from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics, find_partitions
-from tierd.tiering.erase.wal_eraser import WalEraser
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.command_results import ProgressCallback
-from tierd.tiering.model.erasure import (
+from tierd.tiering.context.expiry_plan import read_expiry
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.erase.plan import (
     ErasedPartition,
     ErasePlan,
+    EraseProgress,
     EraseResult,
     EraseTarget,
     Erasure,
@@ -40,7 +34,16 @@ from tierd.tiering.model.erasure import (
     describe_offsets,
     find_stop,
 )
+from tierd.tiering.erase.topic_objects import (
+    TopicObjects,
+    find_displaced_topics,
+    find_partitions,
+    read_expired_segments,
+)
+from tierd.tiering.erase.wal_eraser import WalEraser
+from tierd.tiering.interface.command_results import ProgressCallback
 from tierd.tiering.retention.remote_deleter import delete_segments
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 

@@ -1,26 +1,152 @@
 """Finds and deletes a topic's segment objects by listing them, so that outdated metadata cannot hide one. Blocking."""
 
-from collections.abc import Callable, Collection, Iterator
+import os
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import batched, chain, groupby
+from pathlib import Path
 
-from tierd.archive.catalog.refused_deletes import BatchRefusal
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote.backends import backend_of
-from tierd.remote.file.store import FileStore
-from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
-from tierd.remote.metadata.notices import list_notices
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.reader.catalog.segment_loader import entry_of_manifest, to_segment_view
+from tierd.reader.catalog.status_queries import BatchRefusal
+from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
+from tierd.remote.features.not_checked import UNREADABLE_VERSIONS, VersionsUnreadable
+from tierd.remote.features.server import ServerKind, as_protected_store, as_server_store, backend_of
+from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_version_reader, as_versioned_store
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Expiry
+from tierd.remote.format.notices import list_notices
+from tierd.remote.format.segment.manifest import from_metadata, parse_manifest
+from tierd.remote.format.topic_files import displaced_name, displaced_prefix, is_displaced_from, read_topic
 from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
-from tierd.remote.store import DeleteOutcome
-from tierd.remote.store_factory import Bucket
-from tierd.tiering.erase.erasable_objects import ErasableObjects, select_all_versions
-from tierd.tiering.model.erasure import EraseTarget, Remainder, RemainderKind
+from tierd.remote.store import DeleteOutcome, UploadInfo
+from tierd.remote.stores.as_of.version_index import READ_PERMISSION, naming_permission
+from tierd.remote.stores.factory import Bucket
+from tierd.remote.stores.file.store import FileStore
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.view import SegmentView
+from tierd.tiering.erase.plan import EraseTarget, Remainder, RemainderKind, is_older
 from tierd.tiering.sweep.old_versions import OldVersions, purge_versions
 
+# --- Lists what a bucket keeps apart from its objects: old versions, multipart uploads and retained blobs. Blocking.
+_SOFT_DELETE = (
+    "Google Cloud Storage keeps deleted objects restorable, by default for 7 days, unless the bucket's soft delete"
+    " policy was turned off before the erasure"
+)
+
+
+class ErasableObjects:
+    """The base class for the objects of one erasure, whose keys start with *prefix*. It records denied listings."""
+
+    def __init__(self, bucket: Bucket, prefix: str) -> None:
+        self._bucket = bucket
+        self._unchecked: dict[str, str] = {}
+        """The error of each kind of listing that the bucket has denied."""
+        self._has_versions = False
+        """Whether the bucket has confirmed that it keeps versions."""
+        self._has_unreadable_versions = False
+        self._versioned = self._find_versioned_store()
+        self._protected = as_protected_store(bucket.store)
+        self._protection = (
+            {} if self._protected is None else self._protected.read_protection(bucket.keys.own_folder).describe()
+        )
+        self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
+        try:
+            for upload in bucket.store.list_uploads(prefix):
+                self._uploads[upload.key.rpartition("/")[0] + "/"].append(upload)
+        except (AccessRefused, RequestRefused) as error:
+            self._record_denial("multipart uploads (in S3, s3:ListBucketMultipartUploads)", error)
+
+    @property
+    def remainders(self) -> list[Remainder]:
+        """What could not be listed so far, and what no listing shows."""
+        details = (f"cannot list {what}: {error}" for what, error in self._unchecked.items())
+        url = self._bucket.url
+        found = [Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=d, failed=True) for d in details]
+        if self._has_unreadable_versions:
+            detail = UNREADABLE_VERSIONS.advice
+            found.append(Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=detail, failed=True, final=True))
+        server = as_server_store(self._bucket.store)
+        if server is not None and server.server_kind is ServerKind.GOOGLE:
+            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=_SOFT_DELETE))
+        if unknown := [name for name, effect in self._protection.items() if effect is None]:
+            detail = f"cannot find out whether the account has {' or '.join(unknown)}; the erasure lists what it keeps"
+            found.append(Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=detail))
+        if effects := "; ".join(filter(None, self._protection.values())):
+            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=effects))
+        return found
+
+    def _describe_retained(self, folder: str, is_selected: Callable[[str], bool]) -> list[Remainder]:
+        """Describe the deleted objects that Azure can still restore. A listing shows them whatever the settings are."""
+        retained = set() if self._protected is None else set(filter(is_selected, self._protected.list_retained(folder)))
+        if not retained:
+            return []
+        detail = (
+            f"{counted(len(retained), 'deleted object')} can still be restored; wait until soft delete expires, and"
+            " delete any previous versions in Azure"
+        )
+        return [Remainder(kind=RemainderKind.BACKUPS, where=folder, detail=detail, failed=True)]
+
+    def _abort_uploads(self, uploads: Sequence[UploadInfo]) -> dict[str, DeleteOutcome]:
+        """Return the refusals by key."""
+        store, refused = self._bucket.store, {}
+        for upload in uploads:
+            try:
+                store.abort_upload(upload.key, upload.upload_id)
+                self._uploads[upload.key.rpartition("/")[0] + "/"].remove(upload)
+            except AccessRefused as error:
+                if not error.denied:
+                    raise
+                refused[upload.key] = DeleteOutcome(upload.key, f"cannot abort a multipart upload: {error}")
+        return refused
+
+    def _find_versioned_store(self) -> VersionedStore | None:
+        """Return the store unless it is known to keep no versions."""
+        store = as_versioned_store(self._bucket.store)
+        try:
+            self._has_versions = store is not None and store.keeps_versions()
+        except RequestRefused:
+            return store  # an access point, for example, refuses only this request
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            return store
+        return store if self._has_versions else None
+
+    def _list_histories(self, folder: str) -> Iterator[Sequence[ObjectVersion]]:
+        listed = () if self._versioned is None else self._versioned.list_versions(folder)
+        try:
+            yield from listed
+        except VersionsUnreadable as error:
+            if error.may_hide_versions(is_versioned=self._has_versions):
+                self._has_unreadable_versions = True
+        except (AccessRefused, RequestRefused) as error:
+            self._record_denial("old object versions (s3:ListBucketVersions)", error)
+
+    def _record_denial(self, what: str, error: AccessRefused | RequestRefused) -> None:
+        if isinstance(error, AccessRefused) and not error.denied:
+            raise error
+        self._unchecked.setdefault(what, printable(str(error)))
+
+
+def select_all_versions(versions: Sequence[ObjectVersion]) -> OldVersions:
+    return OldVersions(
+        key=versions[0].key,
+        versions=tuple(version.version_id for version in versions if not version.marker),
+        markers=tuple(version.version_id for version in versions if version.marker),
+        bytes=sum(version.size for version in versions),
+        why="erased",
+        deletable=True,
+    )
+
+
+# --- topic objects
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
 _MAX_REPORTED_KEYS = 6
@@ -244,3 +370,65 @@ class TopicObjects(ErasableObjects):
 
     def _list_versions(self, folder: str) -> Iterator[OldVersions]:
         return map(select_all_versions, self._list_histories(folder))
+
+
+# --- Finds the timestamps of expired segments that can still be recovered, so that `--before` spares newer ones.
+# Blocking.
+#
+# Neither the catalog nor the head lists an expired segment that was just put back, or that has only old versions.
+def read_expired_segments(
+    bucket: Bucket,
+    found: ListedObjects,
+    expiry: Expiry | None,
+    *,
+    listed: Sequence[SegmentView],
+    listed_ids: Collection[Uuid],
+    before_ms: int,
+) -> dict[Uuid, SegmentView]:
+    """Return the segments in *found* that *expiry* recognizes, other than the ascending *listed* ones.
+
+    Old versions do not count if the first listed segment is to be erased, because they must not prevent that. Raises
+    the bucket's errors.
+    """
+    if expiry is None or not expiry.archived:
+        return {}
+    first = next((segment for segment in listed if segment.size_bytes), None)
+    with_versions = first is None or not is_older(first, before_ms)
+    keys = [
+        key
+        for key, name in found.names.items()
+        if key.endswith(ObjectKind.MANIFEST) and name.base < expiry.stop and name.segment_id not in listed_ids
+        if with_versions or key in found.current
+    ]
+    with bucket.transfers.group() as group:
+        entries = filter(None, group.imap(partial(_read_entry, bucket, found), keys))
+        return {entry.segment_id: to_segment_view(entry) for entry in entries if expiry.recognizes(entry)}
+
+
+def _read_entry(bucket: Bucket, found: ListedObjects, key: str) -> HeadEntry | None:
+    """Read the current manifest, or else its newest version. Return None if that is gone or corrupt."""
+    reader, old = as_version_reader(bucket.store), found.versions.get(key)
+    with suppress(NotFound, CorruptFile):
+        if key in found.current or reader is None or old is None or not old.versions:
+            info, raw = bucket.store.get_with_info(key)
+        else:
+            with naming_permission(READ_PERMISSION):
+                info, raw = reader.get_with_info(key, version_id=old.versions[0])
+        return entry_of_manifest(parse_manifest(raw, key), from_metadata(info.metadata))
+    return None
+
+
+# --- Checks the age of a log file by its batch headers, because a time index can be corrupt. Blocking.
+def has_only_older_batches(path: Path, before_ms: int) -> bool:
+    """Return whether the log file is complete, and each batch has a timestamp below *before_ms*. Raises OSError."""
+    with path.open("rb") as file:
+        position, size_bytes = 0, os.fstat(file.fileno()).st_size
+        while position < size_bytes:
+            try:
+                header = parse_header(os.pread(file.fileno(), HEADER_BYTES, position))
+            except CorruptFile:
+                return False
+            if not 0 <= header.max_timestamp_ms < before_ms:
+                return False
+            position += header.size_bytes
+    return position == size_bytes

@@ -3,34 +3,52 @@
 A check is based on a listing (see `listings.py`). A missing manifest is rewritten from the catalog where possible. Any
 other fault is recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
 
-`full_check.py` lists all segments daily. In addition, retention makes a *partition check* after startup, daily, after a
+`FullCheck` lists all segments daily. In addition, retention makes a *partition check* after startup, daily, after a
 failed read, and more often after a loss. That searches for holes, and examines only the segments that are suspected or
 known to be lost. The first one of a run also lists all segments of as many partitions as `_STARTUP_SEGMENTS` allows.
 """
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
-from tierd.archive.catalog.segment_scans import iter_live_ids
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import Fault, FaultKind, find_faults
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import to_head_entry
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.catalog.segment_scans import iter_live_ids, iter_object_sizes
+from tierd.reader.catalog.unloaded_pages import NotLoaded
+from tierd.reader.listing.folders import PAGE_SEGMENTS
+from tierd.reader.verify.findings import Finding, FindingKind, Verdict
+from tierd.reader.verify.partition_check import SegmentToVerify
+from tierd.reader.verify.segment_check import check_object, check_segment, find_unconfirmed_kinds
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import ClaimLost
-from tierd.remote.segment.chunk_index import plain_chunks
-from tierd.remote.segment.manifest import encode_manifest
+from tierd.remote.errors import ClaimLost, NotFound
+from tierd.remote.format.segment.chunk_index import plain_chunks
+from tierd.remote.format.segment.manifest import encode_manifest
+from tierd.remote.object_keys import ObjectKind, SegmentObject
+from tierd.remote.store import ObjectInfo
+from tierd.remote.stores.factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.repair.content_check import ContentChecker
-from tierd.tiering.repair.listings import Listing, count_if_small, list_window
-from tierd.tiering.repair.remote_holes import record_remote_holes
+from tierd.tiering.context.fan_out import FanOut
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.repair.listings import (
+    WINDOW_SEGMENTS,
+    Listing,
+    ListingPass,
+    count_if_small,
+    list_window,
+    record_remote_holes,
+)
+from tierd.tiering.sweep.passes import ListedFolder, ListingWindow
 from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest, build_object_metadata
 
 log = logging.getLogger(__name__)
@@ -279,3 +297,274 @@ def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
     context.ownership.require_can_commit(remote.part, epoch)
     context.bucket.store.put(remote.manifest_key, raw, crc32c=crc32c(raw), metadata=metadata, if_none_match=True)
     context.catalog.mark_copy_finished(replace(row, manifest_bytes=len(raw)))
+
+
+# --- Reads the full content of remote segments that are suspected to be corrupt, which a listing cannot detect.
+# A corrupt segment is recorded as lost, like a missing one, and is uploaded again if the local file still exists.
+_RECHECK_MS = 3_600_000
+"""A segment that was found intact is not read again for this long, however often it is reported."""
+
+
+class ContentChecker:
+    """Downloads and verifies remote segments that are suspected to be corrupt.
+
+    Runs on the event loop; the reads run in parallel on the transfer scheduler.
+    """
+
+    def __init__(self, context: TiererContext) -> None:
+        self._context = context
+        self._stems: dict[PartitionId, dict[str, int]] = {}
+        """The key stem and the base offset of each suspected segment."""
+        self._verified_ms: dict[Uuid, int] = {}
+
+    def add_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """Queue every segment that overlaps offsets [start, stop) for a full read, and return their number."""
+        found = self._context.catalog.in_range(part, start, stop)
+        for remote in found:
+            self.add(part, remote.log_key)
+            self._verified_ms.pop(remote.segment_id, None)
+        return len(found)
+
+    def add(self, part: PartitionId, key: str) -> None:
+        """Queue the segment to which the object *key* belongs for a full read."""
+        if isinstance(parsed := self._context.bucket.keys.parse(key), SegmentObject):
+            self._stems.setdefault(part, {})[key.rpartition(".")[0]] = parsed.name.base
+
+    def list_ranges(self, part: PartitionId) -> list[Span]:
+        """Return the offset ranges of the suspected segments that are loaded."""
+        rows = self._read_rows(part, self._stems.get(part, {}).values())
+        return merge_spans((row.remote.base, row.remote.next_base) for row in rows)
+
+    def _read_rows(self, part: PartitionId, bases: Iterable[int]) -> Iterator[CatalogSegment]:
+        catalog = self._context.catalog
+        for base in sorted(set(bases)):
+            if catalog.is_loaded(part, base, base + 1):
+                rows = catalog.segments_between(part, base, base + 1)
+                yield from (row for row in rows if row.state is CopyState.COPY_FINISHED)
+
+    def has_suspects(self, part: PartitionId) -> bool:
+        return part in self._stems
+
+    async def check_suspects(self, part: PartitionId) -> None:
+        """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
+        context, now_ms = self._context, self._context.clock.monotonic_ms()
+        stems = dict(self._stems.get(part, {}))
+        missing = context.losses.ids(part)
+        if not stems and not missing:
+            return
+
+        def needs_reading(row: CatalogSegment) -> bool:
+            segment_id = row.remote.segment_id
+            if row.released_ms is not None or not row.remote.size_bytes:
+                return False
+            is_suspect = row.remote.stem in stems and not self._is_recently_verified(segment_id, now_ms)
+            return context.losses.is_corrupt(segment_id) or (is_suspect and segment_id not in missing)
+
+        async def read(row: CatalogSegment) -> None:
+            findings = await context.blocking(partial(verify_content, context.bucket, row), Priority.BACKGROUND)
+            why = next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)
+            if why is None and context.losses.is_corrupt(row.remote.segment_id):
+                if any(finding.kind is FindingKind.NOT_CHECKED for finding in findings):
+                    return  # only a complete read clears a fault
+                check = partial(check_object, context.bucket, context.catalog, row, ObjectKind.MANIFEST)
+                why = await context.blocking(check, Priority.BACKGROUND)
+            if why is None:
+                self._verified_ms[row.remote.segment_id] = now_ms
+            self._record(row, why)
+
+        corrupt = [loss.base for loss in context.losses.of(part) if context.losses.is_corrupt(loss.segment_id)]
+        rows = self._read_rows(part, [*stems.values(), *corrupt])
+        await context.bucket.transfers.for_each(filter(needs_reading, rows), read)
+        reported = self._stems.pop(part, {})
+        if reported_meanwhile := {stem: base for stem, base in reported.items() if stem not in stems}:
+            self._stems[part] = reported_meanwhile
+
+    def _record(self, row: CatalogSegment, why: str | None) -> None:
+        context, part = self._context, row.remote.part
+        if context.losses.record_content_check(part, context.views.name_of(part), row, why):
+            context.notify_broker(part)
+
+    async def check_objects(
+        self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo], *, is_evicting: bool
+    ) -> None:
+        """Check those objects of *rows* that their *listed* ETags do not confirm. See `find_unconfirmed_kinds`.
+
+        A different object is recorded as a loss. Raises RemoteUnavailable.
+        """
+        await self._compare_objects(rows, listed, self._context.catalog, self._record, is_evicting=is_evicting)
+
+    async def find_replaced(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, Fault]:
+        """Return the losses that `check_objects` would record before an eviction. Nothing is recorded."""
+        found: dict[Uuid, Fault] = {}
+
+        def collect(row: CatalogSegment, why: str) -> None:
+            found.setdefault(row.remote.segment_id, Fault(FaultKind.DAMAGED, why))
+
+        await self._compare_objects(rows, listed, None, collect, is_evicting=True)
+        return found
+
+    async def _compare_objects(
+        self,
+        rows: Iterable[CatalogSegment],
+        listed: Iterable[ObjectInfo],
+        catalog: Catalog | None,
+        on_fault: Callable[[CatalogSegment, str], None],
+        *,
+        is_evicting: bool,
+    ) -> None:
+        """Check the objects that their ETags do not confirm, and call *on_fault* for each damaged one.
+
+        *catalog* gets the evidence for the intact objects.
+        """
+        context = self._context
+        etags = {info.key: info.etag for info in listed}
+        unconfirmed = ((row, find_unconfirmed_kinds(row, etags, is_evicting=is_evicting)) for row in rows)
+
+        async def compare(item: tuple[CatalogSegment, list[ObjectKind]]) -> None:
+            row, kinds = item
+            for kind in kinds:
+                if context.losses.is_corrupt(row.remote.segment_id):
+                    return
+                check = partial(check_object, context.bucket, catalog, row, kind)
+                if (why := await context.blocking(check, Priority.BACKGROUND)) is not None:
+                    on_fault(row, why)
+
+        await context.bucket.transfers.for_each((item for item in unconfirmed if item[1]), compare)
+
+    def _is_recently_verified(self, segment_id: Uuid, now_ms: int) -> bool:
+        seen_ms = self._verified_ms.get(segment_id)
+        return seen_ms is not None and now_ms - seen_ms < _RECHECK_MS
+
+
+def verify_content(bucket: Bucket, row: CatalogSegment) -> list[Finding]:
+    """Verify the whole segment. Blocking. Raises RemoteUnavailable.
+
+    Data that appears corrupt is read twice, to rule out a transfer error.
+    """
+    remote = row.remote
+    try:
+        objects = {kind: bucket.store.head(remote.stem + kind) for kind in ObjectKind}
+    except NotFound as error:
+        return [Finding(Verdict.FAILURE, remote.base, remote.next_base, str(error))]
+    segment = SegmentToVerify(name=remote.name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
+    return check_segment(bucket, segment, deep=True, crc_expected=False)
+
+
+# --- The daily check of all live segments, in steps of bounded size. The sweep's schedule drives it. Event loop only.
+# The sweep's listing only screens the segments. It precedes the read of their rows, and may skip folders, so it proves
+# no fault. Segments that look faulty, and those that it has not reached, are listed again after their rows are read.
+# Only that listing records anything.
+#
+# A partition that is not loaded is skipped, because loading lists its segments too.
+_LOG, _INDEXES, _MANIFEST = (kind.value for kind in ObjectKind)
+
+
+class FullCheck:
+    """Both steps advance *checked_to*, the base offset below which each partition is checked.
+
+    They raise RemoteUnavailable in an outage. If only one partition fails, retention repeats its check and reports it.
+    """
+
+    def __init__(self, context: TiererContext, integrity: IntegrityChecker) -> None:
+        self._context = context
+        self._integrity = integrity
+
+    async def check_listed(self, window: ListingWindow, checked_to: dict[PartitionId, int]) -> None:
+        """Check each partition of the *window* from where its check stands to where the listing does."""
+        context = self._context
+        listed: dict[PartitionId, tuple[PartitionView, ListedFolder, Span]] = {}
+        for folder in window.folders:
+            if folder.part is not None and (view := self._find_view(folder.part)) is not None:
+                start, stop = checked_to.get(view.id, 0), MAX_OFFSET if folder.is_complete else folder.bases[1]
+                if start < stop:
+                    listed[view.id] = view, folder, (start, stop)
+
+        def screen() -> dict[PartitionId, Span]:
+            suspects = {part: _screen(context.catalog, *listed[part]) for part in listed}
+            return {part: bases for part, bases in suspects.items() if bases is not None}
+
+        suspects = await context.blocking(screen, Priority.BACKGROUND)
+        fan_out = FanOut(context)
+        await fan_out.for_each(
+            suspects,
+            lambda part: self._integrity.check_range(part, suspects[part]),
+            lambda part, error: self._postpone(part, error, suspects[part]),
+        )
+        if fan_out.aborted is not None:
+            raise fan_out.aborted
+        checked_to.update((part, stop) for part, (_, _, (_, stop)) in listed.items())
+
+    async def check_unlisted(self, checked_to: dict[PartitionId, int]) -> int | None:
+        """Check about one window of the remaining segments and return their number, or None if none remained."""
+        context = self._context
+        small: list[PartitionId] = []
+        count = 0
+        for part in self._iter_unchecked(checked_to):
+            segments = context.catalog.count_segments(part)
+            if segments <= PAGE_SEGMENTS:
+                small.append(part)
+                count += segments
+            elif not small:
+                return await self._check_next_window(part, checked_to)
+            if count >= WINDOW_SEGMENTS:
+                break
+        if not small:
+            return None
+        fan_out = FanOut(context)
+        await ListingPass(context, fan_out, self._check, self._postpone, Priority.BACKGROUND).run(small)
+        if fan_out.aborted is not None:
+            raise fan_out.aborted
+        checked_to.update(dict.fromkeys(small, MAX_OFFSET))
+        return count
+
+    async def _check_next_window(self, part: PartitionId, checked_to: dict[PartitionId, int]) -> int:
+        start, stop, count = checked_to.get(part, 0), MAX_OFFSET, 0
+
+        async def check() -> None:
+            nonlocal stop, count
+            listing, end = await list_window(self._context, part, (start, MAX_OFFSET))
+            await self._check(part, listing)
+            stop, count = end, len(listing.rows)
+
+        fan_out = FanOut(self._context)
+        await fan_out.attempt(check, lambda error: self._postpone(part, error, (start, MAX_OFFSET)))
+        if fan_out.aborted is not None:
+            raise fan_out.aborted
+        checked_to[part] = stop
+        return count
+
+    async def _check(self, part: PartitionId, listing: Listing) -> None:
+        if (view := self._context.views.get(part)) is not None:
+            await self._integrity.check(view, listing)
+            self._integrity.schedule_repairs(part)
+
+    def _postpone(self, part: PartitionId, error: TierdError, bases: Span = (0, MAX_OFFSET)) -> None:
+        if not isinstance(error, NotLoaded):
+            self._integrity.request_listing(part, bases)
+
+    def _iter_unchecked(self, checked_to: dict[PartitionId, int]) -> Iterator[PartitionId]:
+        unchecked = [part for part in self._context.views if checked_to.get(part, 0) < MAX_OFFSET]
+        return filter(self._find_view, unchecked)
+
+    def _find_view(self, part: PartitionId) -> PartitionView | None:
+        view = self._context.views.get(part)
+        is_tiered = view is not None and view.settings.remote_storage_enable
+        return view if is_tiered and self._context.catalog.is_loaded(part) else None
+
+
+def _screen(catalog: Catalog, view: PartitionView, folder: ListedFolder, bases: Span) -> Span | None:
+    """Return the range of those *bases* whose objects are not in *folder* as the catalog records them. Blocking."""
+    sizes = {info.key: info.size for info in folder.objects}
+    first, last = MAX_OFFSET, -1
+    for base, stem, log_bytes, indexes_bytes, manifest_bytes in iter_object_sizes(catalog, view.id, bases):
+        manifest_size = sizes.get(stem + _MANIFEST)
+        has_manifest = manifest_size is not None and manifest_bytes in (0, manifest_size)
+        if not has_manifest or sizes.get(stem + _LOG) != log_bytes or sizes.get(stem + _INDEXES) != indexes_bytes:
+            first, last = min(first, base), base
+    if bases[1] > view.local_start:  # the ETags count too while a segment can be uploaded again
+        etags = {info.key: info.etag for info in folder.objects}
+        for row in catalog.committed(view.id, max(bases[0], view.local_start), bases[1]):
+            is_screened = row.released_ms is None and row.remote.base >= bases[0]
+            if is_screened and find_unconfirmed_kinds(row, etags, is_evicting=False):
+                first, last = min(first, row.remote.base), max(last, row.remote.base)
+    return (first, last + 1) if first <= last else None

@@ -8,20 +8,16 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from tierd.archive.catalog.lost_segments import LostSegment, find_faults
-from tierd.archive.catalog.schema import CatalogPartition
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
-from tierd.archive.segments.open_transactions import read_aborted
-from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of, select_aborts
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
-from tierd.remote.metadata.heads import Gap, read_head
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.head_writer import add_accepted_gaps
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.gap_rows import (
+from tierd.reader.catalog.lost_segments import LostSegment, find_faults
+from tierd.reader.catalog.schema import CatalogPartition, CopyState
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.segments.transactions import TransactionOutcome, outcome_of, read_aborted, select_aborts
+from tierd.remote.format.heads import Gap, read_head
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.command_results import (
     HOLE,
     GapRow,
     MissingRange,
@@ -30,8 +26,9 @@ from tierd.tiering.model.gap_rows import (
     subtract_accepted,
     unaccepted_row,
 )
-from tierd.tiering.repair.listings import list_segments
-from tierd.tiering.repair.remote_holes import find_log_start, find_remote_holes
+from tierd.tiering.repair.listings import find_log_start, find_remote_holes, list_segments
+from tierd.tiering.upload.head_writer import add_accepted_gaps
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)

@@ -1,24 +1,33 @@
 """Lists the objects of committed segments from the event loop, in parallel and with few requests."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
-from tierd.archive.catalog.segment_scans import read_window
-from tierd.archive.listing.known_segments import list_intact, list_pages
-from tierd.archive.listing.request_plan import PAGE_SEGMENTS, ListingGroup, plan_listings, split_into_rounds
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, subtract, uncovered
+from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.catalog.segment_scans import read_window
+from tierd.reader.catalog.status_queries import list_accepted_gaps
+from tierd.reader.listing.folders import (
+    PAGE_SEGMENTS,
+    ListingGroup,
+    list_intact,
+    list_pages,
+    plan_listings,
+    split_into_rounds,
+)
 from tierd.remote.store import ObjectInfo
-from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
+from tierd.remote.transfer.concurrency import MAX_CONCURRENCY
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.fan_out import FanOut
+from tierd.tiering.context.fan_out import FanOut
+from tierd.tiering.context.tierer_context import TiererContext
+
+log = logging.getLogger(__name__)
 
 WINDOW_SEGMENTS = 6 * PAGE_SEGMENTS
 """A check of a longer range reads and lists this many segments at a time."""
@@ -136,3 +145,50 @@ class ListingPass:
         started_ms = context.clock.monotonic_ms()
         intact = await context.blocking(partial(list_intact, context.bucket, digits, rows), self._priority)
         shared.update((part, Listing(rows[part], objects, started_ms)) for part, objects in intact.items())
+
+
+# --- Finds the *holes* of a partition in the bucket: offsets that were uploaded, but that the catalog has no segment
+# for.
+#
+# A segment that is lost has a catalog row or a head entry that names it. A hole remains if those are lost too, as when
+# the catalog is rebuilt from an older copy of the bucket. Event loop only.
+def find_log_start(context: TiererContext, row: CatalogPartition) -> int:
+    """Return the offset from which the bucket should have the partition's records."""
+    view = context.views.get(row.part)
+    starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
+    if starts:
+        return max(starts)
+    oldest = context.catalog.oldest_above(row.part, 0)
+    return 0 if oldest is None else oldest.base
+
+
+def find_remote_holes(context: TiererContext, row: CatalogPartition) -> list[Span]:
+    """Return the partition's holes, including accepted ones. Only uploaded offsets are evicted, so all those count."""
+    explained = list(context.catalog.list_spans(row.part))
+    uploaded_to = row.copied_to or 0
+    if context.owns_logs:
+        explained += context.catalog.never_uploaded.spans(row.part)
+        if (view := context.views.get(row.part)) is not None:
+            explained += view.lost
+            uploaded_to = max(uploaded_to, view.local_start if view.is_start_known else 0)
+    return list(uncovered(explained, find_log_start(context, row), uploaded_to))
+
+
+def record_remote_holes(context: TiererContext, part: PartitionId) -> None:
+    """Store the holes that are not accepted, so that the status shows them. Raises DiskFull.
+
+    Those of a partition that is not loaded stay as they are.
+    """
+    catalog = context.catalog
+    if not context.owns_logs or not catalog.is_loaded(part) or (row := catalog.partition(part)) is None:
+        return
+    holes = subtract(find_remote_holes(context, row), list_accepted_gaps(catalog, part))
+    if holes and holes[-1][1] > (row.copied_to or 0):
+        catalog.mark_head_dirty(part)  # so that the readers of the bucket report the hole too
+        catalog.set_copied_to(part, holes[-1][1])
+    if not catalog.holes.replace(part, holes):
+        return
+    for start, stop in holes:
+        fields = {"partition": context.views.name_of(part), "start": start, "stop": stop}
+        log.error("uploaded offsets are missing from the bucket", extra=fields)
+    context.notify_broker(part)

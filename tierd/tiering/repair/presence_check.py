@@ -1,34 +1,49 @@
-"""Notices that someone has emptied the bucket, or deleted or overwritten a topic's objects. Event loop thread only.
+"""Checks the bucket on a schedule: that its objects are still there, and with `tierd verify`."""
 
-The daily integrity check finds any lost segment. This one takes a few requests, and so can run often. Once it has found
-a loss, it checks all topics, because a repair of that loss would otherwise make the archive seem intact.
-"""
-
+import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
-from tierd.archive.verify.object_check import check_object
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.files import Disk
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.base.shell_command import format_topic_command
+from tierd.base.text import format_topic_command
+from tierd.config.model import DayWindow, VerifySchedule, parse_window
+from tierd.config.state_files import VERIFY_BY_CLOCK
+from tierd.reader.catalog.catalog import ARCHIVE_ID
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.verify.checkpoint import (
+    Budget,
+    VerifyCheckpoint,
+    load_checkpoint,
+    read_local_state,
+    save_checkpoint,
+    starting_checkpoint,
+)
+from tierd.reader.verify.findings import Verdict
+from tierd.reader.verify.last_result import VerifyFailure, record_failure, record_verification
+from tierd.reader.verify.segment_check import check_object
+from tierd.reader.verify.verifier import Verifier, VerifyReport
 from tierd.remote.errors import ClaimLost, NotFound
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.format import claims
+from tierd.remote.format.claims import read_archive
+from tierd.remote.format.failures import Failure, Operation
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.status.failures import Failure, Operation
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.options import MAX_PROBED_TOPICS
+from tierd.remote.transfer.priority import Priority
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.options import MAX_PROBED_TOPICS
 from tierd.tiering.repair.checker import IntegrityChecker
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
 
+# --- Notices that someone has emptied the bucket, or deleted or overwritten a topic's objects. Event loop thread only.
+# The daily integrity check finds any lost segment. This one takes a few requests, and so can run often. Once it has
+# found a loss, it checks all topics, because a repair of that loss would otherwise make the archive seem intact.
 _ANY_PARTITION = PartitionId(NO_ID, 0)
 
 
@@ -238,3 +253,118 @@ class PresenceCheck:
             row = catalog.segment(part, loss.base, loss.segment_id)
             if row is not None and not self._context.losses.is_corrupt(loss.segment_id) and await self._has_data(row):
                 await self._check_segments(part)
+
+
+# --- Runs `tierd verify` on a schedule: in a daily window and within a request budget, until the bucket is covered.
+# Corrupt ranges are passed to the `IntegrityChecker`, which confirms them and has them uploaded again if possible.
+_DONE_MS, _FOUND = "verified_ms", "verified_found"
+
+
+class ScheduledVerifier:
+    """Verifies the bucket in a daily time window, within a request budget.
+
+    Runs on the event loop. The verification runs at background priority and never writes to the bucket.
+    """
+
+    def __init__(
+        self,
+        context: TiererContext,
+        disk: Disk,
+        publisher: MetadataPublisher,
+        suspect: Callable[[PartitionId, int, int], int],
+    ) -> None:
+        self._context = context
+        self._publisher = publisher
+        self._disk = disk
+        self._suspect = suspect
+        self._file = context.options.state_dir / VERIFY_BY_CLOCK
+
+    async def tick(self) -> None:
+        """Verify until the window closes, if a run is due. This does not require ownership of the bucket."""
+        await self._migrate_failure()
+        settings, context = self._context.options.remote.verify, self._context
+        if settings.window is None or not self._is_due(settings):
+            return
+        window = parse_window(settings.window)
+        if not window.left_ms(context.clock.now_ms()):
+            return
+        try:
+            report = await context.blocking(lambda: self._verify(settings, window), Priority.BACKGROUND)
+        except CorruptFile as error:
+            log.warning("cannot read the verification checkpoint; the next run starts over: %s", error)
+            await asyncio.to_thread(self._disk.replace, self._file, self._file.with_suffix(".corrupt"))
+            return
+        except (TierdError, OSError) as error:  # bucket unreachable or disk full; the checkpoint is kept
+            log.warning("scheduled verification failed and will be retried: %s", error)
+            return
+        self._report(report)
+        for topic_id in sorted(report.unreadable_topics):
+            await self._publisher.repair_topic_file(topic_id)
+        now_ms = context.clock.now_ms()
+        await asyncio.to_thread(record_verification, self._disk, context.options.state_dir, report, now_ms)
+
+    def _is_due(self, settings: VerifySchedule) -> bool:
+        done_ms = self._context.catalog.get(_DONE_MS)
+        return done_ms is None or not 0 <= self._context.clock.now_ms() - int(done_ms) < settings.every_ms
+
+    def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
+        context = self._context
+        fresh = VerifyCheckpoint(
+            url=context.bucket.url,
+            deep=settings.deep,
+            percent=settings.sample_percent,
+            started_ms=context.clock.now_ms(),
+        )
+        checkpoint = starting_checkpoint(load_checkpoint(self._file), fresh, start_over=False)
+
+        def is_open() -> bool:
+            return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
+
+        budget = Budget(settings.requests, settings.bytes, is_open)
+        return Verifier(
+            context.bucket,
+            context.clock,
+            checkpoint,
+            budget=budget,
+            threads=None,
+            save=partial(save_checkpoint, self._disk, self._file),
+            report=lambda progress: None,
+            local=read_local_state(context.catalog, is_owner=context.owns_logs),
+        ).run()
+
+    def _report(self, report: VerifyReport) -> None:
+        corrupt = [
+            (PartitionId(partition.topic_id, partition.partition), found)
+            for partition in report.checkpoint.reports
+            for found in partition.ranges
+            if found.verdict is Verdict.FAILURE
+        ]
+        for part, found in corrupt:
+            log.error(
+                "offsets %d to %d are corrupt in the bucket: %s",
+                found.start,
+                found.stop - 1,
+                "; ".join(found.reasons),
+                extra={"partition": self._context.views.name_of(part)},
+            )
+            self._suspect(part, found.start, found.stop)
+        for problem in report.problems:
+            log.error("unreadable metadata object in the bucket: %s", problem)
+        for warning in report.warnings:
+            log.warning("verification: %s", warning)
+        if not report.complete:
+            return
+        context, checkpoint = self._context, report.checkpoint
+        context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
+        spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
+        summary = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
+        log.info("scheduled verification completed", extra=summary)
+
+    async def _migrate_failure(self) -> None:
+        """Move the result of a failed run from the catalog, where earlier releases kept it, to its file."""
+        context = self._context
+        if count := int(context.catalog.get(_FOUND) or 0):
+            failed_ms, deep = int(context.catalog.get(_DONE_MS) or 0), context.options.remote.verify.deep
+            failure = VerifyFailure(failed_ms=failed_ms, count=count, deep=deep)
+            await asyncio.to_thread(record_failure, self._disk, context.options.state_dir, context.bucket.url, failure)
+            context.catalog.put(_FOUND, "0")

@@ -5,33 +5,39 @@ Both decisions are final. Event loop only.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from tierd.archive.catalog.head_end import END_SEGMENTS
-from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers
-from tierd.config.topic_names import is_repartition_topic
-from tierd.remote.metadata.coverage_report import ungroup_archived_ends
-from tierd.remote.metadata.group_offset_files import GroupOffsets
-from tierd.remote.metadata.heads import Gap
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
-from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, parse_kafka_topics
-from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, read_nodes
-from tierd.remote.metadata.wal_coverage import find_wal_points
+from tierd.config.topic_names import is_repartition_topic, is_repartition_topic_of
+from tierd.reader.catalog.partition_loader import END_SEGMENTS
+from tierd.reader.catalog.segment_totals import HAS_RECORDS
+from tierd.remote.format.group_offsets import GroupOffsets, parse_kafka_groups
+from tierd.remote.format.heads import Gap
+from tierd.remote.format.kafka_snapshots import (
+    KafkaTopicFile,
+    KafkaTopicSettings,
+    list_snapshots,
+    parse_kafka_topics,
+    read_snapshots,
+)
+from tierd.remote.format.node_reports import (
+    NodeReport,
+    find_latest_times,
+    find_wal_points,
+    read_nodes,
+    ungroup_archived_ends,
+)
 from tierd.remote.object_keys import KafkaSeries
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.pending_purges import MAX_PENDING_MS
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult
+from tierd.tiering.context.tierer_context import MAX_PENDING_MS, TiererContext
+from tierd.tiering.interface.command_results import CommandOutcome, CommandResult
 from tierd.tiering.repair.gap_manager import GapManager
-from tierd.tiering.repair.purge_policy import Purged, PurgeEvidence, Unexplained, judge_purge
 
 log = logging.getLogger(__name__)
 
@@ -239,3 +245,57 @@ class PurgeCheck:
         self.context.notify_broker(inquiry.view.id)
         fields = {"partition": str(inquiry.view.name), "start": start, "stop": stop}
         log.error("missing offsets of a repartition topic count as lost: %s", verdict.why, extra=fields)
+
+
+# --- Decides whether missing offsets were consumed and purged by the application that owns their topic. Pure.
+_WITHOUT_EXPIRY = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+"""With these settings, only a DeleteRecords request removes records."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PurgeEvidence:
+    """What is known about one partition."""
+
+    topic: str
+    source_start: int
+    """Kafka's log start offset."""
+    offsets: Mapping[str, int]
+    """The archived offset of each group that has one in the partition."""
+    settings: Sequence[KafkaTopicSettings]
+    """The topic in each snapshot that may have applied since the last archived record."""
+
+
+@dataclass(frozen=True, slots=True)
+class Purged:
+    group: str
+
+
+@dataclass(frozen=True, slots=True)
+class Unexplained:
+    why: str
+
+
+def judge_purge(evidence: PurgeEvidence, stop: int) -> Purged | Unexplained:
+    """Judge the missing offsets that end at *stop*.
+
+    A consumer that finds its records deleted resets its offset, so an offset after them does not prove that they were
+    read. It counts only for the group that requests the deletions, and only if retention cannot have made them.
+    """
+    owners = [group for group in evidence.offsets if is_repartition_topic_of(evidence.topic, group)]
+    if not owners:
+        return Unexplained("the archive has no offset of the application's group")
+    owner = max(owners, key=len)
+    if others := evidence.offsets.keys() - {owner}:
+        return Unexplained(f"group {min(others)!r} also reads the partition, and may have needed them")
+    if evidence.offsets[owner] < stop:
+        return Unexplained(f"the archived offset of group {owner!r} is only {evidence.offsets[owner]}")
+    if evidence.source_start < stop:
+        return Unexplained("Kafka is not known to have deleted them")
+    known = [settings.effective for settings in evidence.settings if settings.overrides is not None]
+    if not known:
+        return Unexplained("the topic's retention is unknown; grant DescribeConfigs on it")
+    for values in known:
+        for name, required in _WITHOUT_EXPIRY.items():
+            if values.get(name) != required:
+                return Unexplained(f"they may have expired, because the topic's {name} is or was not {required}")
+    return Purged(owner)

@@ -17,18 +17,18 @@ import os
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import MIB
-from tierd.remote.byte_range import ByteRange
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.segments.segment_objects import SegmentObjects
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
-from tierd.remote.store_factory import Bucket
+from tierd.remote.store import ByteRange
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import log_file
 from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.view import ComparedSegment, PartitionView, SegmentView
-from tierd.tiering.core.context import TiererContext
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.startup.log_divergence import find_diverged
 
 log = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """Uploads the records that only the write-ahead log (WAL) has as ordinary segments, when a daemon starts. Blocking.
 
-`tiering/wal/writer.py` explains the whole rule and its terms, and `archive/wal/plan.py` what is taken from the objects.
+`tiering/wal/writer.py` explains the whole rule and its terms, and `reader/wal/plan.py` what is taken from the objects.
 This runs if a local log lacks or contradicts the WAL, as on a new host. It runs after the run's fence, so the previous
 owner can acknowledge nothing more, and before its claim, which must state where each log continues. The rest of the
 startup then sees only segments. No WAL object is deleted or changed here.
@@ -12,7 +12,7 @@ not examine the offsets below. That end must therefore never pass something that
 - Before a segment that follows lost offsets is committed, the partition's head records them as lost.
 - Before the first segment of a topic that no claim names is committed, the partition gets a head. Without either, a
   late upload of the previous owner would be taken for a conflicting one of other software (`overlap_resolution.py`).
-- Before a segment with a hidden transaction (`log_history.py`) is committed, a notice in the bucket reports it.
+- Before a segment with a hidden transaction (`wal/segment_builder.py`) is committed, a notice in the bucket reports it.
 
 Lost offsets that no segment follows are left to the startup comparison, which knows that the WAL had assigned them.
 
@@ -30,33 +30,33 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tierd.archive.catalog.overlap_resolution import list_run_starts
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
-from tierd.archive.wal.conversion import convert_wal
-from tierd.archive.wal.converted import ConvertedSegment
-from tierd.archive.wal.plan import PartitionPlan, build_plan
-from tierd.archive.wal.stored_logs import StoredLog
 from tierd.base.clock import format_utc
-from tierd.base.disk import Disk
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import intersect, merge_spans, subtract, uncovered
 from tierd.config.state_files import WAL_STAGING
 from tierd.config.topic_settings import MIB
-from tierd.remote.metadata.claims import check_not_fenced
-from tierd.remote.metadata.heads import Head, update_head, with_expired
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.reader.catalog.overlap_resolution import list_run_starts
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.segment_loader import to_head_entry
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.reader.wal.conversion import convert_wal
+from tierd.reader.wal.converted import ConvertedSegment
+from tierd.reader.wal.plan import PartitionPlan, build_plan
+from tierd.reader.wal.stored_logs import StoredLog
+from tierd.remote.format.claims import check_not_fenced
+from tierd.remote.format.heads import Head, update_head, with_expired
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.task_group import TaskGroup
-from tierd.tiering.core.claim_check import SharedCheck
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.head_writer import known_gaps
-from tierd.tiering.model.options import COMMIT_WITHIN_MS
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.fencing.ownership import SharedCheck
+from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
-from tierd.tiering.upload.converted_log import view_converted
+from tierd.tiering.upload.head_writer import known_gaps
+from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.runner import create_resources
+from tierd.tiering.upload.segment_slicer import view_converted
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
-from tierd.tiering.upload.upload_window import UploadWindow
 
 log = logging.getLogger(__name__)
 

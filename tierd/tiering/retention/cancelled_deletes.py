@@ -29,22 +29,20 @@ from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 
-from tierd.archive.catalog.overlap_resolution import select_put_back
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import group_segments, load_row
-from tierd.archive.catalog.segment_scans import iter_ids
-from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
+from tierd.base.clock_guard import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import merge_spans
-from tierd.config.source_policy import SourcePolicy
+from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.expiry import Expiry
+from tierd.reader.catalog.overlap_resolution import select_put_back
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import group_segments, load_row
+from tierd.reader.catalog.segment_scans import iter_ids
+from tierd.remote.format.heads import Expiry
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.expired_offsets import list_restorable, read_expiry
-from tierd.tiering.core.expiry_plan import as_unexpired, find_expired
+from tierd.tiering.context.expiry_plan import as_unexpired, find_expired, list_restorable, read_expiry
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.retention.preview import remote_only_view
 
 log = logging.getLogger(__name__)

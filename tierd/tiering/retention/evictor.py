@@ -24,21 +24,21 @@ import logging
 from collections.abc import Collection, Sequence
 from weakref import WeakValueDictionary
 
-from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.s3 import FROZEN
-from tierd.remote.features.glacier import AZURE_ARCHIVE
+from tierd.config.bucket import FROZEN
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.remote.features.versioning import AZURE_ARCHIVE
 from tierd.remote.object_keys import ObjectKind
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.bucket_probe import require_ranged_reads
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.fan_out import require_ownership
-from tierd.tiering.core.retention_policy import local_start_target, truncated_segments_end
-from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.context.bucket_probe import require_ranged_reads
+from tierd.tiering.context.expiry_plan import local_start_target, truncated_segments_end
+from tierd.tiering.context.fan_out import require_ownership
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.repair.checker import IntegrityChecker
 from tierd.tiering.repair.listings import Listing, list_segments
 from tierd.tiering.retention.preview import intact_copies
+from tierd.tiering.upload.publisher import MetadataPublisher
 
 log = logging.getLogger(__name__)
 

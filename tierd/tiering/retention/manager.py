@@ -56,7 +56,7 @@ What threatens the rule
 A remote copy is deleted or overwritten
     Eviction does not trust the catalog, and lists the objects first. A fault is recorded as a *loss*, which keeps the
     local segment and uploads it again. All live segments are also listed daily: the *full check*
-    (`repair/full_check.py`). It reports the objects that were deleted after an eviction's listing.
+    (`repair/checker.py`). It reports the objects that were deleted after an eviction's listing.
 The bucket is unreachable
     Neither the claim nor a copy can be verified, so no local segment is evicted or expires, and the disk fills. The
     partition stays due, and the next tick tries again.
@@ -69,12 +69,12 @@ The clock is wrong
     contradicts the host's, and postpones them after a jump. Size limits do not depend on it.
 A limit is lowered by mistake
     If it is raised within the delete delay, the remote segments are *kept*: their deletes are cancelled
-    (`cancelled_deletes.py`; `archive/catalog/kept_segments.py` uses the word for another rule). The log start offset
+    (`cancelled_deletes.py`; `reader/catalog/lost_segments.py` uses the word for another rule). The log start offset
     does not move back, so only `--include-deleted` reads them.
 A default limit covers a compacted topic of a Kafka cluster
-    The limit applies only if Kafka confirms that it deletes from that topic too (`core/source_policies.py`).
+    The limit applies only if Kafka confirms that it deletes from that topic too (`context/source_policies.py`).
 The bucket is full, and rejects the writes of the head and the claim
-    `full_bucket.py` expires and deletes segments without them, so that retention can end the condition.
+    `emergency_drop.py` expires and deletes segments without them, so that retention can end the condition.
 The disk is nearly full
     Confirmed segments are evicted regardless of the local limits (`broker/maintenance/space_keeper.py`). Only
     `emergency_drop.py` goes further.
@@ -82,9 +82,9 @@ The disk is full, and rejects step 2
     That step is repeated after step 3, which may free space, and at shutdown. If the tierer ends before it succeeds,
     the deletion is final, as a warning says.
 
-`storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, `core/expiry_plan.py` reads
-them from the catalog, and `schedule.py` tracks which partitions need a visit. ARCHITECTURE.md, "What deletes or hides
-records", lists the deletions outside this rule.
+`storage/retention.py` and `context/expiry_plan.py` decide which segments exceed a limit, `context/expiry_plan.py` reads
+them from the catalog, and `RetentionSchedule` tracks which partitions need a visit. ARCHITECTURE.md, "What deletes or
+hides records", lists the deletions outside this rule.
 """
 
 import asyncio
@@ -94,32 +94,41 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.segment_scans import read_window
-from tierd.archive.catalog.unloaded_pages import NotLoaded
-from tierd.base.clock import END_OF_TIME_MS
+from tierd.base.clock import END_OF_TIME_MS, Clock
+from tierd.base.deadlines import Deadlines
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, intersect
-from tierd.remote.status.failures import Operation, is_permanent
-from tierd.remote.status.views import Waiting, WaitReason
+from tierd.reader.catalog.segment_scans import read_window
+from tierd.reader.catalog.unloaded_pages import NotLoaded
+from tierd.remote.format.failures import Operation, is_permanent
+from tierd.remote.format.views import Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
-from tierd.status.clock import describe_clock, describe_clock_alarm
+from tierd.status.retention import describe_clock, describe_clock_alarm
+from tierd.storage.retention import plan_local_retention
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.bucket_probe import require_ranged_reads
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.expiry_plan import ExpiredRange, find_expired, iter_expiring
-from tierd.tiering.core.fan_out import FanOut, require_ownership
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.options import COMMIT_WITHIN_MS
+from tierd.tiering.context.bucket_probe import require_ranged_reads
+from tierd.tiering.context.expiry_plan import ExpiredRange, find_expired, iter_expiring
+from tierd.tiering.context.fan_out import FanOut, require_ownership
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.repair.checker import IntegrityChecker
 from tierd.tiering.repair.listings import WINDOW_SEGMENTS, Listing, ListingPass, list_segments, read_recent_segments
 from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
-from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange, preview_stored_change
 from tierd.tiering.retention.evictor import Evictor
-from tierd.tiering.retention.limit_change_log import LimitChangeLog
-from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_partition, preview_released
+from tierd.tiering.retention.limit_comparison import LimitChangeLog
+from tierd.tiering.retention.preview import (
+    ChangedLog,
+    ChangePreview,
+    RemovedRange,
+    RetentionPreview,
+    limit_rows,
+    preview_partition,
+    preview_released,
+    preview_stored_change,
+)
 from tierd.tiering.retention.remote_deleter import RemoteDeleter
-from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_ms
+from tierd.tiering.upload.publisher import MetadataPublisher
 
 log = logging.getLogger(__name__)
 
@@ -417,7 +426,7 @@ class RetentionManager:
     async def move_log_start(self, view: PartitionView, *, verify_ownership: bool) -> None:
         """Advance the log start offset past the segments that total retention deletes: steps 1 to 4 of an expiry.
 
-        Only `full_bucket.py` passes `verify_ownership=False`, because a full bucket cannot be claimed.
+        Only `emergency_drop.py` passes `verify_ownership=False`, because a full bucket cannot be claimed.
         """
         if (step := self._plan_step(view)).segments < _STEP_SEGMENTS:
             await self._expire(view, step.stop, verify_ownership=verify_ownership)
@@ -629,3 +638,56 @@ class RetentionManager:
                 truncated_end=truncated_end,
             )
         )
+
+
+# --- Tracks which partitions retention must visit, so that a tick costs nothing for the others.
+class RetentionSchedule:
+    """The archived partitions that have changed, have unfinished work or have reached a deadline. Event loop only.
+
+    A partition stays due until `defer` is called, so a visit that fails or is cancelled is repeated. Retention
+    deadlines are wall clock times that derive from the segments, so a clock jump does not invalidate them.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._due: dict[PartitionId, None] = {}
+        self._retention = Deadlines[PartitionId]()
+        self._checks = Deadlines[PartitionId]()
+        self._with_closed: dict[Path, set[PartitionId]] = {}
+        """The partitions that have closed local segments, by data directory."""
+
+    def view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
+        if before is not None:
+            self._with_closed.get(before.directory.parent, set()).discard(before.id)
+            self.defer(before.id, retention_ms=None, check_ms=None)
+        if after is not None and after.settings.remote_storage_enable:
+            if after.closed:
+                self._with_closed.setdefault(after.directory.parent, set()).add(after.id)
+            self.mark(after.id)
+
+    def mark(self, part: PartitionId) -> None:
+        """Make the partition due."""
+        self._due[part] = None
+
+    def due(self) -> list[PartitionId]:
+        for part in self._retention.pop_due(self._clock.now_ms()) + self._checks.pop_due(self._clock.monotonic_ms()):
+            self.mark(part)
+        return list(self._due)
+
+    def with_closed_segments(self, is_wanted: Callable[[Path], bool]) -> list[PartitionId]:
+        """Return the partitions that have closed local segments in a data directory for which *is_wanted* is true."""
+        return [part for directory, parts in self._with_closed.items() if is_wanted(directory) for part in parts]
+
+    def defer(self, part: PartitionId, *, retention_ms: int | None, check_ms: int | None) -> None:
+        """Skip the partition until it changes or the earlier deadline passes. *check_ms* is monotonic."""
+        self._due.pop(part, None)
+        self._retention.set(part, retention_ms)
+        self._checks.set(part, check_ms)
+
+
+def local_deadline_ms(view: PartitionView, *, now_ms: int) -> int | None:
+    """Return when local retention expires the oldest local segment, whether or not it is uploaded, or None."""
+    removals, retained = plan_local_retention(view, (), now_ms=now_ms)
+    if removals:
+        return now_ms
+    return None if retained is None else retained.due_ms

@@ -20,7 +20,7 @@ A row that stays DELETE_STARTED is deleted again from step 2, which is harmless.
     set      the bucket refused it (access denied, Object Lock)     a day later, or in a sweep
     set      a failed or superseded upload is scheduled for it      at that time
 
-A superseded segment stays while it has the only copy of some records (`archive/catalog/kept_segments.py`).
+A superseded segment stays while it has the only copy of some records (`reader/catalog/lost_segments.py`).
 
 A batch may span partitions, and batches run in parallel. The rows are read in rounds of bounded size. A partition is
 skipped until it is loaded.
@@ -33,25 +33,24 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from functools import partial
 from itertools import groupby
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.kept_segments import without_kept
-from tierd.archive.catalog.refused_deletes import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
-from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import without_kept
+from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
+from tierd.reader.catalog.status_queries import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
+from tierd.remote.format.failures import Operation, is_permanent
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.fan_out import FanOut, require_ownership
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.model.options import COMMIT_WITHIN_MS
+from tierd.tiering.context.fan_out import FanOut, require_ownership
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.retention import preview
 from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
+from tierd.tiering.upload.publisher import MetadataPublisher
 
 log = logging.getLogger(__name__)
 

@@ -1,1 +1,1 @@
-"""Startup in own mode: checks who owns the bucket, reconciles the catalog with it, and claims it."""
+"""Startup in own and mirror mode: checks who owns the bucket, and reconciles the catalog and the local logs with it."""

@@ -1,6 +1,6 @@
 """Lists the bucket's partitions into the catalog, for `bucket_reconciler.py`. Blocking.
 
-A start loads only the end of a long partition, and leaves its older pages to `core/owned_pages.py`.
+A start loads only the end of a long partition, and leaves its older pages to `context/tierer_context.py`.
 """
 
 import logging
@@ -10,28 +10,113 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.head_end import list_needed, read_head_end
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.overlap_resolution import list_run_starts
-from tierd.archive.catalog.partition_loader import LoadedPartition, PartitionLoader
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, list_outside
-from tierd.archive.listing.folders import list_partitions, list_topics
-from tierd.archive.listing.request_plan import is_small_topic
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.heads import ALL_OFFSETS, Head, StoredHead, page_key
-from tierd.remote.metadata.json_document import NewerFormat
-from tierd.remote.object_keys import HeadKey, PageKey, SegmentObject
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.overlap_resolution import list_run_starts
+from tierd.reader.catalog.partition_loader import LoadedPartition, PartitionLoader, list_needed, read_head_end
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.segment_loader import ListedSegment, group_segments, list_outside
+from tierd.reader.listing.folders import is_small_topic, list_partitions, list_topics
+from tierd.remote.format.claims import OwnerClaim
+from tierd.remote.format.documents import NewerFormat
+from tierd.remote.format.heads import ALL_OFFSETS, Head, StoredHead, page_key
+from tierd.remote.object_keys import HeadKey, Keys, PageKey, SegmentObject
 from tierd.remote.store import ObjectInfo
-from tierd.remote.store_factory import Bucket
-from tierd.tiering.startup.head_check import HeadListing
+from tierd.remote.stores.factory import Bucket
+from tierd.storage.view import PartitionView
 
 log = logging.getLogger(__name__)
 
+# --- Decides which heads (per-partition metadata objects) a startup must rewrite. No bucket access.
+# See remote/PROTOCOLS.md, "When heads are written".
+_MAX_LATER_CLAIMS = 16
+"""A reader needs the claims after a head's epoch, so an idle partition's head is rewritten once there are this many."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeadListing:
+    """The listed heads and head pages."""
+
+    heads: Mapping[HeadKey, ObjectInfo]
+    others: Mapping[str, ObjectInfo]
+    """The remaining objects of the folder by key, among them the pages."""
+
+    @classmethod
+    def of(cls, keys: Keys, listed: Iterable[ObjectInfo]) -> HeadListing:
+        heads, others = {}, {}
+        for info in listed:
+            if isinstance(key := keys.parse(info.key), HeadKey):
+                heads[key] = info
+            else:
+                others[info.key] = info
+        return cls(heads, others)
+
+
+@dataclass(frozen=True, slots=True)
+class HeadPlan:
+    """What a run does with the heads once it holds the claim."""
+
+    outdated: tuple[PartitionId, ...] = ()
+    """The heads to write in addition to the dirty ones."""
+    known: Mapping[PartitionId, StoredHead | None] = field(default_factory=dict)
+    """The heads whose next write needs no GET, without entries. None means that there is no head."""
+
+
+def find_unchanged(keys: Keys, listing: HeadListing, written: Iterable[StoredHead]) -> dict[PartitionId, StoredHead]:
+    """Return those of the *written* heads that the bucket still has, with all their pages."""
+    listed = {info.key: info for info in listing.heads.values()}
+    unchanged = {}
+    for stored in written:
+        head = stored.head
+        info = listed.get(keys.head(head.topic, head.topic_id, head.partition))
+        if info is None or not stored.etag or info.etag != stored.etag:
+            continue
+        pages = [listing.others.get(page_key(keys, head, page)) for page in head.pages]
+        if all(page is not None and page.modified_ms <= info.modified_ms for page in pages):
+            unchanged[PartitionId(head.topic_id, head.partition)] = stored
+    return unchanged
+
+
+def plan_heads(
+    catalog: Catalog,
+    listing: HeadListing,
+    unchanged: Mapping[PartitionId, StoredHead],
+    views: Iterable[PartitionView],
+    *,
+    must_fence: bool,
+    claimed: Sequence[int] = (),
+) -> HeadPlan:
+    """Select the heads to write: all if the run *must_fence* another writer, otherwise those that are out of date.
+
+    *claimed* has the epochs of the earlier claims, ascending.
+    """
+    oldest_epoch = claimed[-_MAX_LATER_CLAIMS] if len(claimed) >= _MAX_LATER_CLAIMS else -1
+    listed = {PartitionId(key.topic_id, key.partition) for key in listing.heads}
+    local_losses = {view.id for view in views if view.lost}
+    outdated: list[PartitionId] = []
+    known: dict[PartitionId, StoredHead | None] = {}
+    for row in catalog.partitions():
+        part, stored = row.part, unchanged.get(row.part)
+        if stored is not None:
+            # A run may have crashed between writing an accepted gap and applying it to the catalog.
+            is_current = all(catalog.is_known_gap(part, gap.start, gap.stop) for gap in stored.head.gaps)
+            is_current &= stored.head.epoch > oldest_epoch and all(page.totals for page in stored.head.pages)
+            if not stored.head.compacted_below:  # otherwise its entries tell which segments were measured
+                known[part] = stored
+        elif part in listed:
+            is_current = False
+        else:
+            is_current = row.copied_to is None and not row.log_start  # a head would have nothing to record
+            known[part] = None
+        if must_fence or not is_current or part in local_losses:
+            outdated.append(part)
+    return HeadPlan(tuple(outdated), known)
+
+
+# --- bucket loader
 _LONG_PARTITIONS_AT_ONCE = 32
 """Each may need a whole page in memory, which takes about 5 MB with its listing."""
 _COMPLETE_PARTITIONS_AT_ONCE = 2

@@ -13,19 +13,6 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
-from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
-from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.status_queries import list_accepted_gaps
-from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.listing.folders import list_topics
-from tierd.archive.listing.page_loader import PageLoader
-from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
-from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
-from tierd.archive.wal.late_commits import check_for_late_commits
-from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
 from tierd.base.ids import PartitionId, Uuid
@@ -33,36 +20,51 @@ from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.reader.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
+from tierd.reader.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import resolve_interrupted_upload, server_time_ms
+from tierd.reader.catalog.status_queries import list_accepted_gaps
+from tierd.reader.listing.folders import list_topics
+from tierd.reader.listing.page_loader import PageLoader
+from tierd.reader.segments.segment_objects import read_epoch_checkpoint
+from tierd.reader.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
+from tierd.reader.wal.plan import check_for_late_commits
+from tierd.reader.wal.tail import WalTail, read_wal_tail
 from tierd.remote.errors import WrongBucket
-from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
-from tierd.remote.metadata.claims import OwnerClaim, is_foreign
-from tierd.remote.metadata.heads import Head, StoredHead, read_head
-from tierd.remote.metadata.json_document import NewerFormat
-from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
+from tierd.remote.format.claims import Archive, OwnerClaim, check_archive, create_archive, is_foreign, read_archive
+from tierd.remote.format.documents import NewerFormat
+from tierd.remote.format.heads import Head, StoredHead, read_head
+from tierd.remote.format.topic_files import TopicFile, list_topic_keys, read_topic
+from tierd.remote.format.views import ClaimState
 from tierd.remote.object_keys import HeadKey, TopicFileKey
-from tierd.remote.status.views import ClaimState
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.host_state import LogBounds
-from tierd.tiering.model.options import OpenRequest, Role
-from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.bucket_loader import BucketLoader
+from tierd.tiering.interface.options import OpenRequest, Role
+from tierd.tiering.interface.repairs import LogBounds, Repair, RepairKind
+from tierd.tiering.startup.bucket_loader import BucketLoader, HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
-from tierd.tiering.startup.encryption_key_check import require_intended_plain_text, require_keys_decrypt
-from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
-from tierd.tiering.startup.identity_objects import restore_identity_object, save_archive
 from tierd.tiering.startup.log_divergence import (
     find_diverged,
+    find_lost_markers,
     find_reused_below_log_start,
+    find_sole_copies,
     forget_claimed,
     last_claimed_epoch,
     unclaimed_first_appends,
 )
-from tierd.tiering.startup.lost_markers import find_lost_markers
-from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
-from tierd.tiering.startup.retired_logs import find_sole_copies
+from tierd.tiering.startup.owner_check import (
+    check_empty,
+    check_mode,
+    check_owner,
+    read_claims,
+    require_intended_plain_text,
+    require_keys_decrypt,
+    restore_identity_object,
+    save_archive,
+)
 from tierd.tiering.startup.run_record import is_own_fence
-from tierd.tiering.startup.stored_claims import read_claims
 from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal, list_late_segments
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
@@ -294,7 +296,7 @@ class BucketReconciler:
             return replace(wal, lacking={}, unverified=())
         newest = claims[-1] if claims else None
         if wal.lacking and not is_own_fence(newest, request):
-            from tierd.tiering.startup.wal_key_check import require_wal_keys  # few starts need the WAL's readers
+            from tierd.tiering.startup.wal_comparison import require_wal_keys  # few starts need the WAL's readers
 
             require_wal_keys(self.bucket, wal, claims)
         require_intended_plain_text(tail, self.bucket.ring)

@@ -6,22 +6,20 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 
-from tierd.archive.catalog import erased_offsets, expiry_records
-from tierd.archive.catalog.catalog import GAPS, Catalog
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.partition_loader import FaultySegment
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.base.clock import Clock
-from tierd.base.disk import Disk
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import StoredHead
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog import partition_records
+from tierd.reader.catalog.catalog import GAPS, Catalog
+from tierd.reader.catalog.lost_segments import LostSegments
+from tierd.reader.catalog.partition_loader import FaultySegment
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
+from tierd.reader.catalog.segment_queries import MAX_OFFSET
+from tierd.remote.format.heads import StoredHead
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
-from tierd.tiering.startup import stored_claims
+from tierd.tiering.startup import owner_check
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler
 
 _MAX_LISTED_DIFFERENCES = 1_000
@@ -184,7 +182,7 @@ def _difference(row: CatalogSegment, what: str) -> Difference:
 def _carry_over(old: Catalog, new: Catalog) -> None:
     """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
     proves, and changes that are not published yet."""
-    rebuilt = erased_offsets.KEY_PREFIX, expiry_records.KEY_PREFIX, stored_claims.KEY_PREFIX
+    rebuilt = partition_records.ERASED_PREFIX, partition_records.EXPIRY_PREFIX, owner_check.KEY_PREFIX
     for key, value in old.meta_items().items():
         if key != GAPS and not key.startswith(rebuilt):
             new.put(key, value)

@@ -5,17 +5,37 @@ the leader epochs on both sides, and the first appends of runs that never obtain
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, suppress
+from functools import partial
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
-from tierd.archive.catalog.epoch_history import epoch_at
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.base.errors import CorruptFile
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.storage.format.checkpoint_files import parse_epochs
-from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
+from tierd.base.offset_ranges import Span, subtract, uncovered
+from tierd.reader.catalog.catalog import HELD_EPOCH, IN_MEMORY, Catalog
+from tierd.reader.catalog.overlap_resolution import epoch_at
+from tierd.reader.catalog.partition_loader import END_SEGMENTS, PartitionLoader
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.reader.catalog.segment_loader import list_segments, server_time_ms
+from tierd.reader.catalog.segment_totals import HAS_RECORDS
+from tierd.reader.segments.producer_state import load_seed
+from tierd.reader.segments.transactions import list_open
+from tierd.reader.verify.segment_check import check_object, find_unconfirmed_kinds
+from tierd.remote.format.heads import read_head
+from tierd.remote.format.views import EpochStart
+from tierd.remote.stores.factory import Bucket
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, log_file
+from tierd.storage.format.metadata_files import parse_epochs
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.view import PartitionView
+from tierd.tiering.interface.repairs import Repair, RepairKind, select_repairs
+
+log = logging.getLogger(__name__)
 
 _UNCLAIMED = "unclaimed"
 """The catalog key of the lowest first appends of all runs in `_UNCLAIMED_RUNS`. Earlier releases have only this one."""
@@ -151,3 +171,100 @@ def _find_lowest(runs: Iterable[tuple[str, _Rows]]) -> _Rows:
         for topic_id, number, first in rows:
             lowest[topic_id, number] = min(first, lowest.get((topic_id, number), first))
     return sorted((topic_id, number, first) for (topic_id, number), first in lowest.items())
+
+
+# --- Detects local logs that have ended a transaction at an offset that another owner has recorded as lost. Blocking.
+# Such a marker is never uploaded, and the log would not write another one, so readers of the bucket would take the
+# transaction as committed. The log therefore counts as diverged, as it would if that owner had uploaded its own marker.
+def find_lost_markers(bucket: Bucket, catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
+    """Return the offset of the first such marker of each partition. Raises RemoteUnavailable, OSError."""
+    offsets = {view.id: _find_lost_marker(bucket, catalog, view) for view in views}
+    return {part: offset for part, offset in offsets.items() if offset is not None}
+
+
+def _find_lost_marker(bucket: Bucket, catalog: Catalog, view: PartitionView) -> int | None:
+    lost = catalog.never_uploaded.spans(view.id)
+    if not lost or (last := catalog.last(view.id)) is None:
+        return None
+    end = last.remote.next_base
+    lost_at_end = [(start, end) for start, stop in lost if start < end <= stop]
+    markers = [marker for span in subtract(lost_at_end, view.lost) for marker in _read_markers(view, *span)]
+    if not markers:
+        return None
+    segments = catalog.find_last(view.id, condition=HAS_RECORDS, limit=END_SEGMENTS)
+    producers = parse_snapshot(load_seed(bucket, segments).snapshot)
+    still_open = {transaction.producer_id for transaction in list_open(producers)}
+    return next((marker.base_offset for marker in markers if marker.producer_id in still_open), None)
+
+
+def _read_markers(view: PartitionView, start: int, stop: int) -> Iterator[BatchHeader]:
+    """Yield the headers of the local control batches at offsets [start, stop). *view* may list deleted segments."""
+    closed = ((segment.base, segment.next_base, segment.size_bytes) for segment in view.closed)
+    for base, next_base, size_bytes in (*closed, (view.active_base, view.log_end, view.active_bytes)):
+        if size_bytes and base < stop and start < next_base:
+            with suppress(FileNotFoundError), (view.directory / log_file(base)).open("rb", buffering=0) as file:
+                headers = (header for _, header in scan_segment(file.fileno(), size_bytes, base))
+                yield from (header for header in headers if header.control and start <= header.base_offset < stop)
+
+
+# --- Checks the bucket before an outdated host removes the logs of a topic that a mirror has retired since. Blocking.
+# The mirror had confirmed those uploads. But an object that was damaged later has no other copy than the one that came
+# back with the outdated disk.
+def find_sole_copies(
+    bucket: Bucket, catalog: Catalog, views: Iterable[PartitionView], repairs: Iterable[Repair]
+) -> Iterator[Repair]:
+    """Yield a repair for each log that *repairs* retire, if it has records that the bucket should have but lacks."""
+    retired = {repair.topic_id for repair in select_repairs(repairs, RepairKind.RETIRE_TOPIC)}
+    for view in (view for view in views if view.id.topic_id in retired):
+        yield from _plan_repair(view, _list_lacking(bucket, catalog, view))
+
+
+def find_sole_copies_without_catalog(
+    open_remote: Callable[[], AbstractContextManager[Bucket]] | None, clock: Clock, views: Sequence[PartitionView]
+) -> list[Repair]:
+    """Return the same repairs for the logs of a retired topic, before the tierer has started.
+
+    If the bucket cannot be read, all records are kept.
+    """
+    if open_remote is not None:
+        try:
+            with open_remote() as bucket, closing(Catalog.open(IN_MEMORY)) as catalog:
+                for view in views:
+                    _load_partition(bucket, catalog, clock, view)
+                return [repair for view in views for repair in _plan_repair(view, _list_lacking(bucket, catalog, view))]
+        except (TierdError, OSError) as error:
+            log.warning("cannot check the objects of a retired topic", extra={"why": str(error)})
+    return [repair for view in views for repair in _plan_repair(view, uncovered(view.lost, _start(view), view.log_end))]
+
+
+def _load_partition(bucket: Bucket, catalog: Catalog, clock: Clock, view: PartitionView) -> None:
+    name = (view.name.topic, view.id.topic_id, view.id.partition)
+    stored = read_head(bucket.store, bucket.keys, *name)
+    listed = list_segments(bucket.store, bucket.keys, bucket.keys.partition_folder(*name))
+    loader = PartitionLoader(bucket, catalog, partial(server_time_ms, bucket.store, clock), is_read_only=True)
+    loader.load(view.id, listed, None if stored is None else stored.head)
+
+
+def _list_lacking(bucket: Bucket, catalog: Catalog, view: PartitionView) -> list[Span]:
+    archived = catalog.partition(view.id)
+    archived_start = 0 if archived is None else archived.log_start or 0
+    start = max(_start(view), archived_start, catalog.erased.of(view.id))
+    overlapping = catalog.committed(view.id, start, view.log_end)
+    intact = [(row.remote.base, row.remote.next_base) for row in overlapping if _is_intact(bucket, row)]
+    return uncovered([*intact, *view.lost], start, view.log_end)
+
+
+def _start(view: PartitionView) -> int:
+    return max(view.local_start, view.log_start)
+
+
+def _plan_repair(view: PartitionView, lacking: Sequence[Span]) -> Iterator[Repair]:
+    """Yield one repair, from the first of the *lacking* offsets, or none."""
+    if lacking:
+        part = view.id
+        yield Repair(RepairKind.KEEP_RETIRED_RECORDS, view.name.topic, part.topic_id, part.partition, *lacking[0])
+
+
+def _is_intact(bucket: Bucket, row: CatalogSegment) -> bool:
+    kinds = find_unconfirmed_kinds(row, etags={}, is_evicting=True)
+    return all(check_object(bucket, None, row, kind) is None for kind in kinds)

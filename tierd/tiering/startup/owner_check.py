@@ -1,4 +1,4 @@
-"""The checks by which a startup refuses a bucket. `tiering/core/ownership.py` explains the whole rule and its terms.
+"""The checks by which a startup refuses a bucket. `tiering/fencing/ownership.py` explains the whole rule and its terms.
 
 The newest claim always wins, so a daemon with a mistyped `--remote`, or on a copy of a data directory, would fence a
 healthy owner just by starting. These checks prevent that. They raise StartRefused before any claim or fence is written.
@@ -11,19 +11,29 @@ is gone. An import never takes over.
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 
-from tierd.archive.listing.folders import list_topics
-from tierd.base.errors import ArchiveNotFound, StartRefused, WrongStartOptions
-from tierd.base.text import list_some, printable
+from tierd.base.bounded_input import LimitExceeded
+from tierd.base.errors import ArchiveNotFound, CorruptFile, DiskFull, StartRefused, WrongStartOptions
+from tierd.base.text import counted, list_some, printable
 from tierd.config.model import OWN
 from tierd.config.modes import MIRROR_OPTIONS
-from tierd.remote.metadata import claims
-from tierd.remote.metadata.archive_id import ARCHIVE, Archive
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
-from tierd.remote.metadata.node_reports import read_nodes
-from tierd.remote.store_factory import Bucket
-from tierd.tiering.model.options import OpenRequest, Role
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.listing.folders import list_topics
+from tierd.reader.segments.segment_objects import SegmentObjects
+from tierd.reader.wal.tail import WalTail
+from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.remote.format import claims
+from tierd.remote.format.claims import ARCHIVE, CLAIM, Archive, ClaimHolder, OwnerClaim, is_foreign, list_claimed_epochs
+from tierd.remote.format.documents import NewerFormat
+from tierd.remote.format.node_reports import read_nodes
+from tierd.remote.format.segment.keyring import KeyRing
+from tierd.remote.object_keys import OwnerKey
+from tierd.remote.store import ObjectInfo
+from tierd.remote.stores.factory import Bucket
+from tierd.tiering.interface.options import OpenRequest, Role
 
 log = logging.getLogger(__name__)
 
@@ -183,3 +193,163 @@ def require_no_archive(bucket: Bucket, found: Archive | None) -> None:
 
 def _has_topic_folders(bucket: Bucket) -> bool:
     return next(list_topics(bucket), None) is not None
+
+
+# --- Restores the archive object and the newest claim from the catalog's copies. Without them, no run can start.
+# Blocking.
+#
+# One of the two must be intact. It proves that this is the right bucket, and not an empty mount point or another
+# archive.
+_ARCHIVE, _CLAIM = "archive_object", "held_claim"
+
+
+def save_archive(catalog: Catalog, archive: Archive) -> None:
+    if catalog.get(_ARCHIVE) != (text := ARCHIVE.encode(archive).decode()):
+        catalog.put(_ARCHIVE, text)
+
+
+def save_claim(catalog: Catalog, claim: OwnerClaim) -> None:
+    catalog.put(_CLAIM, CLAIM.encode(claim).decode())
+
+
+def was_wal_enabled(catalog: Catalog) -> bool:
+    """Return whether the last run that held its claim has written a write-ahead log."""
+    text = catalog.get(_CLAIM)
+    return text is not None and bool(CLAIM.parse(text.encode(), _CLAIM).writes_wal)
+
+
+def restore_identity_object(bucket: Bucket, catalog: Catalog, holder: ClaimHolder) -> str | None:
+    """Rewrite the one that is corrupt or missing, if *holder* still owns the bucket. Return its key, or else None.
+
+    Raises NewerFormat, RemoteUnavailable and the other errors of a write.
+    """
+    store, keys = bucket.store, bucket.keys
+    archive_text, claim_text = catalog.get(_ARCHIVE), catalog.get(_CLAIM)
+    if archive_text is None or claim_text is None:
+        return None
+    archive = ARCHIVE.parse(archive_text.encode(), _ARCHIVE)
+    claim = CLAIM.parse(claim_text.encode(), _CLAIM)
+    if is_foreign(claim, holder) or list_claimed_epochs(store, keys)[-1:] != [claim.epoch]:
+        return None
+    claim_key = keys.owner(claim.epoch)
+    stored_archive, archive_etag = ARCHIVE.now(store, keys.archive, _ignore)
+    stored_claim, claim_etag = CLAIM.now(store, claim_key, _ignore)
+    if stored_archive is None and stored_claim is not None and stored_claim.incarnation == claim.incarnation:
+        ARCHIVE.put(store, keys.archive, archive, if_none_match=archive_etag is None, if_match=archive_etag)
+        return keys.archive
+    is_same_archive = stored_archive is not None and stored_archive.archive_id == archive.archive_id
+    if stored_claim is None and claim_etag is not None and is_same_archive:
+        CLAIM.put(store, claim_key, claim, if_match=claim_etag)
+        return claim_key
+    return None
+
+
+def _ignore(raw: bytes, why: str) -> None:
+    """The catalog has the object's content, so the corrupt bytes are not kept."""
+
+
+# --- Reads all claims (fencing records) for a start. Blocking.
+# Every start adds a claim, and none is ever changed. So the catalog keeps a copy of each, which is used for as long as
+# the listing shows the same ETag. The newest claim decides who owns the bucket, and is always read.
+KEY_PREFIX = "claim/"
+"""In the catalog's `meta` table, followed by the epoch. A value has the ETag, a line break, and the claim."""
+
+
+def read_claims(bucket: Bucket, catalog: Catalog) -> list[OwnerClaim]:
+    """Return the bucket's claims, oldest first. Raises CorruptFile and RemoteUnavailable."""
+    parsed = ((bucket.keys.parse(info.key), info) for info in bucket.store.list(bucket.keys.owner_folder))
+    listed = {key.epoch: info for key, info in parsed if isinstance(key, OwnerKey)}
+    epochs = sorted(listed)
+    found = {epoch: _read_copy(catalog, epoch, listed[epoch]) for epoch in epochs[:-1]}
+    unread = [epoch for epoch in epochs if found.get(epoch) is None]
+    found |= zip(unread, bucket.transfers.map(lambda epoch: _download(bucket, catalog, epoch), unread), strict=True)
+    return [claim for epoch in epochs if (claim := found[epoch]) is not None]
+
+
+def _read_copy(catalog: Catalog, epoch: int, listed: ObjectInfo) -> OwnerClaim | None:
+    etag, _, text = (catalog.get(f"{KEY_PREFIX}{epoch}") or "").partition("\n")
+    if etag and etag == listed.etag:
+        with suppress(CorruptFile):
+            return CLAIM.parse(text.encode(), "a claim in the catalog")
+    return None
+
+
+def _download(bucket: Bucket, catalog: Catalog, epoch: int) -> OwnerClaim | None:
+    key = bucket.keys.owner(epoch)
+    try:
+        info, raw = bucket.store.get_with_info(key)
+        claim = CLAIM.parse(raw, key)
+    except NotFound:
+        return None
+    except NewerFormat, LimitExceeded:
+        raise
+    except CorruptFile as error:
+        remedy = "restore this object, or make sure that no other tierd uses the bucket and delete it"
+        raise CorruptFile(error.where, error.position, f"{error.reason}; {remedy}") from error
+    if catalog.get(name := f"{KEY_PREFIX}{epoch}") != (text := f"{info.etag}\n{raw.decode()}"):
+        with suppress(DiskFull):
+            catalog.put(name, text)
+    return claim
+
+
+# --- Startup checks that every encryption key that the bucket uses is still configured.
+_SAMPLE_SEGMENTS = 3
+_FINGERPRINT_PREFIX = "key fingerprint/"
+_FINGERPRINT_PURPOSE = b"tierd key fingerprint"
+_FINGERPRINT_BYTES = 8
+
+
+def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
+    """Raise StartRefused if a key id that segments use is not in the key ring."""
+    if any(key_id not in ring.ids for key_id in catalog.list_key_ids()):
+        missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
+        counts = "; ".join(
+            f"{counted(segments, 'segment')} under {key_id!r}" for key_id, (segments, _) in sorted(missing.items())
+        )
+        raise StartRefused(
+            f"remote.encryption.key.files lacks keys that the bucket still needs: {counts}. Add their files again. "
+            "Before removing a key, run `tierd keys rotate` to move its segments to the active key"
+        )
+
+
+def require_intended_plain_text(tail: WalTail, ring: KeyRing) -> None:
+    """Raise StartRefused if no key is configured, but the write-ahead log is encrypted. There may be no segment yet."""
+    encryption = None if tail.preamble is None else tail.preamble.header.encryption
+    if encryption is not None and (reason := ring.explain_unintended_plain_text([encryption.key_id])):
+        raise StartRefused(reason)
+
+
+def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
+    """Raise StartRefused if a key is not the one that its segments need. Blocking. Raises RemoteUnavailable.
+
+    A damaged manifest looks like a wrong key, so the catalog records the fingerprint of each key that has passed.
+    """
+    for key_id in sorted(bucket.ring.ids):
+        fingerprint = bucket.ring.derive(key_id, _FINGERPRINT_PURPOSE)[:_FINGERPRINT_BYTES].hex()
+        known = catalog.get(_FINGERPRINT_PREFIX + key_id)
+        if known == fingerprint:
+            continue
+        rows = catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
+        with bucket.transfers.group() as group:
+            tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote), rows))
+        if True in tried or not (rows or catalog.pages.list_partitions()):
+            with suppress(DiskFull):
+                catalog.put(_FINGERPRINT_PREFIX + key_id, fingerprint)
+        elif tried.count(False) == 1 and known is None:
+            log.error("key %r does not decrypt the only segment that could be tried; run `tierd verify`", key_id)
+        elif False in tried:
+            raise StartRefused(
+                f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "
+                "this key id; restore the original key file and give the new key a different id"
+            )
+
+
+def _can_decrypt(bucket: Bucket, segment: RemoteSegment) -> bool | None:
+    """Return whether the key ring can decrypt the data key in the segment's manifest; None if that is unreadable."""
+    try:
+        SegmentObjects(bucket, segment).decoder()
+    except KeyMissing:
+        return False
+    except NotFound, RequestRefused, CorruptFile:
+        return None
+    return True

@@ -1,6 +1,6 @@
 """Chooses a run's epoch and first appends, and keeps them in the catalog, the SQLite database in the state directory.
 
-`tiering/core/ownership.py` explains the whole rule and defines its terms. Two things must never happen here:
+`tiering/fencing/ownership.py` explains the whole rule and defines its terms. Two things must never happen here:
 
 - A run reuses the epoch of an earlier one. Their records could then not be told apart. A run may append before its
   claim is in the bucket, or never write one, so the epoch is saved locally first, and it exceeds the epochs in the
@@ -18,12 +18,12 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, OTHER_OWNER, Catalog
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import is_internal
-from tierd.remote.metadata.claims import OwnerClaim, TopicStart, next_epoch
-from tierd.tiering.model.options import OpenRequest, Role
-from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+from tierd.reader.catalog.catalog import HELD_EPOCH, OTHER_OWNER, Catalog
+from tierd.remote.format.claims import OwnerClaim, TopicStart, next_epoch
+from tierd.tiering.interface.options import OpenRequest, Role
+from tierd.tiering.interface.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
 from tierd.tiering.startup.witnesses import NEVER
 

@@ -1,27 +1,35 @@
 """Compares the write-ahead log with the local logs at startup. It reads the catalog, but not the bucket."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from itertools import groupby
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.epoch_history import epoch_at
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_search import iter_since
-from tierd.archive.catalog.status_queries import list_accepted_gaps
-from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.wal.late_commits import find_cut_end
-from tierd.archive.wal.plan import PartitionPlan, WalPlan, build_plan
-from tierd.archive.wal.stored_logs import StoredLog
-from tierd.archive.wal.tail import WalTail
+from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import covers, intersect
-from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_runs_ignoring_wal
-from tierd.remote.metadata.heads import Gap
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
-from tierd.remote.wal.tables import PartitionState
+from tierd.base.text import printable
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.overlap_resolution import epoch_at
+from tierd.reader.catalog.remote_segment import RemoteSegment, TopicState
+from tierd.reader.catalog.segment_scans import iter_since
+from tierd.reader.catalog.status_queries import list_accepted_gaps
+from tierd.reader.wal.downloads import read_preambles
+from tierd.reader.wal.plan import PartitionPlan, RangeFilter, WalPlan, build_plan, find_cut_end
+from tierd.reader.wal.stored_logs import StoredLog
+from tierd.reader.wal.tail import WalTail
+from tierd.remote.errors import KeyMissing, NotFound
+from tierd.remote.format.claims import OwnerClaim, is_foreign, list_runs_ignoring_wal
+from tierd.remote.format.heads import Gap
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.wal.objects import Preamble, read_preamble
+from tierd.remote.format.wal.tables import PartitionState
+from tierd.remote.object_keys import WalPosition
+from tierd.remote.store import ObjectInfo
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.host_state import HostState
-from tierd.tiering.model.options import OpenRequest, Role
+from tierd.tiering.interface.options import OpenRequest, Role
+from tierd.tiering.interface.repairs import HostState
 from tierd.tiering.startup.log_divergence import local_epochs, unclaimed_first_appends
 
 
@@ -97,7 +105,7 @@ def _describe_stored(catalog: Catalog, part: PartitionId) -> StoredLog:
 
 
 def _find_assigned_end(plan: PartitionPlan, view: PartitionView | None, host: HostState) -> int:
-    """A cut shows a COMMIT marker that could not be written as one unlogged offset (`cut_rules.py`).
+    """A cut shows a COMMIT marker that could not be written as one unlogged offset (`transactions/markers.py`).
 
     A log that ends there with its transaction open has lost nothing, and is about to get the marker.
     """
@@ -157,3 +165,36 @@ def _list_ends(
             stored = _describe_stored(catalog, part)
             end = max(stored.end, stored.log_start, assigned.get(part, 0))
             yield UnverifiedOffsets(topic.topic, part, end, end + 1, UnverifiedReason.WAL_END)
+
+
+# --- Checks that a start can decrypt the WAL objects that it must recover, before it fences their writer. Blocking.
+_MAX_MESSAGE_CHARS = 1000
+
+
+def require_wal_keys(bucket: Bucket, found: WalComparison, claims: Sequence[OwnerClaim]) -> None:
+    """Raise StartRefused if a needed key is missing or wrong. Raise RemoteUnavailable."""
+    plan = build_plan(found.tail, claims, found.lacking)
+    wanted = RangeFilter(plan, (item for item in plan.partitions.values() if item.added))
+    for _, of_run in groupby(wanted.select_objects().items(), lambda item: item[0].epoch):
+        objects = dict(of_run)
+        try:
+            _open_run_key(bucket, objects, found.tail.preamble)
+        except KeyMissing as error:
+            if _has_needed_object(bucket, objects, wanted):
+                cause = printable(str(error), _MAX_MESSAGE_CHARS)
+                raise StartRefused(f"cannot recover the write-ahead log of {bucket.url}: {cause}") from error
+
+
+def _open_run_key(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], known: Preamble | None) -> None:
+    """Raise KeyMissing. The active key is fixed for a run, so one readable header suffices."""
+    for position, info in reversed(list(objects.items())):
+        with suppress(NotFound, CorruptFile):  # the conversion reports them
+            preamble = known if known and known.key == info.key else read_preamble(bucket.store, info, position)
+            if (encryption := preamble.header.encryption) is not None:
+                bucket.ring.open(encryption, info.key)
+            return
+
+
+def _has_needed_object(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], wanted: RangeFilter) -> bool:
+    with closing(read_preambles(bucket, objects)) as preambles:
+        return any(wanted.is_needed(found) for found in preambles)

@@ -6,12 +6,12 @@ A witness is one of the three places that know what existed: the data directorie
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.remote.format.claims import ClaimHolder, OwnerClaim
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, HostState, LogBounds
+from tierd.tiering.interface.repairs import AccessBaseline, GroupBaseline, HostState, LogBounds
 
 NEVER = 2**63 - 1
 """The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""

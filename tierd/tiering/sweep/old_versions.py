@@ -8,15 +8,18 @@ import logging
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, islice, pairwise, takewhile
 
-from tierd.archive.versions.changes import read_document
 from tierd.base.clock import format_timestamp
-from tierd.remote.errors import AccessRefused, RequestRefused
+from tierd.config.topic_settings import DAY_MS
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.versions.changes import read_document
+from tierd.remote.errors import AccessRefused, PreconditionFailed, RequestRefused
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, VersionReader, as_versioned_store
-from tierd.remote.metadata.heads import HEAD
-from tierd.remote.metadata.purge_record import Damage, PurgeRecord
+from tierd.remote.format.documents import DocumentCodec
+from tierd.remote.format.heads import HEAD
+from tierd.remote.format.purge_record import DAMAGE_MARGIN_MS, PURGE_RECORD, Damage, PurgeRecord, merge_damage
 from tierd.remote.object_keys import (
     CommitFileKey,
     HeadKey,
@@ -30,8 +33,9 @@ from tierd.remote.object_keys import (
     WalKey,
 )
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.store_factory import Bucket
+from tierd.remote.stores.factory import Bucket
 from tierd.tiering.sweep.orphans import AgeGuard, KnownPartitions, is_probe, look_up
+lazy from tierd.reader.versions.damage_search import find_damage, read_purge_record
 
 log = logging.getLogger(__name__)
 
@@ -229,3 +233,86 @@ def _groups(listed: Iterable[tuple[ObjectVersion, ...]]) -> Iterator[list[tuple[
                 group, size = [], 0
         if group:
             yield group
+
+
+# --- Selects the old versions of the write-ahead log (WAL) that every sweep purges. Blocking.
+# Every record passes through the WAL, so a versioned bucket would otherwise keep it twice forever. The rules are those
+# of a full purge (`classify_versions`), with two differences:
+#
+# - The search for damage is recorded in the catalog. The bucket's purge record stays as it is, because it tells
+#   `--as-of` that all old versions of a time are gone.
+# - Only objects that were written since the catalog began that record are purged. Those of an earlier release can hold
+#   the only copy of a deleted topic's last records, and an upgrade deletes nothing.
+_CATALOG_KEY = "wal_purge"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalPurge:
+    first_epoch: int
+    """The objects of earlier claims are not purged."""
+    record: PurgeRecord
+    obstacle: str | None = None
+    """Why the last sweep has left old versions."""
+    kept_bytes: int | None = None
+    """Their size, if they could be listed."""
+
+
+_CODEC = DocumentCodec(WalPurge)
+
+
+def load_wal_purge(catalog: Catalog) -> WalPurge | None:
+    """Return None if no WAL object has been written with this catalog."""
+    text = catalog.get(_CATALOG_KEY)
+    return None if text is None else _CODEC.parse(text.encode(), f"the catalog's {_CATALOG_KEY}")
+
+
+def store_wal_purge(catalog: Catalog, purge: WalPurge) -> None:
+    catalog.put(_CATALOG_KEY, _CODEC.encode(purge).decode())
+
+
+def begin_wal_purge(catalog: Catalog, url: str, epoch: int, now_ms: int) -> None:
+    """Let sweeps purge the objects from the claim *epoch* on, unless they already do. Raises DiskFull."""
+    if catalog.get(_CATALOG_KEY) is None:
+        record = PurgeRecord(url=url, searched_to_ms=max(0, now_ms - DAY_MS))
+        store_wal_purge(catalog, WalPurge(first_epoch=epoch, record=record))
+
+
+def search_damage(bucket: Bucket, reader: VersionReader, purge: WalPurge, guard: AgeGuard) -> WalPurge:
+    """Extend the record up to the age guard. A full purge has destroyed the evidence of the time that it covers."""
+    stored, _ = read_purge_record(bucket, reader)
+    known = replace(
+        purge.record,
+        searched_to_ms=max(purge.record.searched_to_ms, stored.searched_to_ms),
+        damage=tuple(merge_damage({*purge.record.damage, *stored.damage})),
+    )
+    return replace(purge, record=extend_search(bucket, reader, known, guard))
+
+
+def iter_old_wal_versions(reader: VersionReader, keys: Keys, purge: WalPurge) -> Iterator[OldVersions]:
+    for key, versions in groupby(reader.iter_versions(keys.wal_folder), lambda version: version.key):
+        if isinstance(name := keys.parse(key), WalKey):
+            for old in classify_versions(keys, list(versions), {}, purge.record, lambda _: False):
+                is_earlier = name.position.epoch < purge.first_epoch
+                yield replace(old, deletable=False, why="an earlier release or host wrote them") if is_earlier else old
+
+
+# --- The first step of a purge: search the new part of the bucket's history for damage, and record it. Blocking.
+def update_purge_record(bucket: Bucket, reader: VersionReader, guard: AgeGuard, *, dry: bool) -> PurgeRecord:
+    """Return a record that allows purging up to the age guard. Unless *dry*, it is in the bucket by then."""
+    record, etag = read_purge_record(bucket, reader)
+    record = extend_search(bucket, reader, record, guard)
+    if not dry:
+        try:
+            PURGE_RECORD.put(bucket.store, bucket.keys.purge_record, record, if_none_match=etag is None, if_match=etag)
+        except PreconditionFailed:  # another instance has begun to purge, so this search may have missed versions
+            return read_purge_record(bucket, reader)[0]
+    return record
+
+
+def extend_search(bucket: Bucket, reader: VersionReader, record: PurgeRecord, guard: AgeGuard) -> PurgeRecord:
+    """Return *record* with the damage up to the age guard."""
+    until_ms = min(guard.now_ms - guard.age_ms + DAMAGE_MARGIN_MS, guard.now_ms)
+    if until_ms <= record.searched_to_ms:
+        return record
+    found = find_damage(bucket, reader, record.searched_to_ms, until_ms)
+    return replace(record, searched_to_ms=until_ms, damage=tuple(merge_damage([*record.damage, *found])))

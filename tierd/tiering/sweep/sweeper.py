@@ -1,7 +1,7 @@
 """Deletes orphaned objects and abandoned multipart uploads, periodically and for `tierd sweep`.
 
-The bucket is listed once, in windows (`listing_windows.py`), each of which the full check gets too. A scheduled pass
-handles a share of the windows at each poll, and stores its position after each one (`pass_schedule.py`). It skips the
+The bucket is listed once, in windows (`passes.py`), each of which the full check gets too. A scheduled pass
+handles a share of the windows at each poll, and stores its position after each one (`passes.py`). It skips the
 partitions that are not loaded.
 """
 
@@ -15,16 +15,18 @@ from functools import partial
 from itertools import batched, chain
 from typing import Protocol
 
-from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import format_timestamp
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import GIB
+from tierd.reader.catalog.unloaded_pages import NotLoaded
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
 from tierd.remote.features.bucket_config import find_days_until_expiry, read_bucket_config
 from tierd.remote.features.not_checked import UNREADABLE_VERSIONS, VersionsUnreadable
 from tierd.remote.features.versioning import VersionedStore, as_version_reader
+from tierd.remote.format.failures import BUCKET_ERRORS, Operation
+from tierd.remote.format.views import ClaimState
 from tierd.remote.object_keys import (
     HeadKey,
     IndexKey,
@@ -35,20 +37,22 @@ from tierd.remote.object_keys import (
     WalPosition,
     is_segment_name,
 )
-from tierd.remote.status.failures import BUCKET_ERRORS, Operation
-from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.fan_out import require_ownership
-from tierd.tiering.model.command_results import CommandOutcome, CommandProgress, ProgressCallback, outcome_of
-from tierd.tiering.sweep.known_partitions import Views, describe_from_head, describe_partitions, without_known_segments
-from tierd.tiering.sweep.listing_windows import WINDOW_KEYS, ListedFolder, ListingWindow, iter_windows
+from tierd.tiering.context.fan_out import require_ownership
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.command_results import CommandOutcome, CommandProgress, ProgressCallback, outcome_of
 from tierd.tiering.sweep.old_versions import (
     OldVersions,
+    WalPurge,
     count_old_versions,
     iter_old_versions,
+    iter_old_wal_versions,
+    load_wal_purge,
     purge_versions,
+    search_damage,
+    store_wal_purge,
+    update_purge_record,
     versioned_store,
 )
 from tierd.tiering.sweep.orphans import (
@@ -56,19 +60,25 @@ from tierd.tiering.sweep.orphans import (
     AgeGuard,
     Leftover,
     LeftoverKind,
+    SweepResult,
+    SweepTally,
+    SweptRow,
     find_abandoned_uploads,
     find_leftovers,
     find_wal_leftovers,
 )
-from tierd.tiering.sweep.pass_schedule import ArchivePass, PassSchedule, find_due_keys
-from tierd.tiering.sweep.purge_preparation import update_purge_record
-from tierd.tiering.sweep.sweep_result import SweepResult, SweepTally, SweptRow
-from tierd.tiering.sweep.wal_versions import (
-    WalPurge,
-    iter_old_wal_versions,
-    load_wal_purge,
-    search_damage,
-    store_wal_purge,
+from tierd.tiering.sweep.passes import (
+    WINDOW_KEYS,
+    ArchivePass,
+    ListedFolder,
+    ListingWindow,
+    PassSchedule,
+    Views,
+    describe_from_head,
+    describe_partitions,
+    find_due_keys,
+    iter_windows,
+    without_known_segments,
 )
 
 log = logging.getLogger(__name__)
@@ -86,7 +96,7 @@ _SEGMENT_KEYS = len(ObjectKind)
 
 
 class SegmentCheck(Protocol):
-    """The full check, which `repair/full_check.py` implements."""
+    """The full check, which `repair/checker.py` implements."""
 
     async def check_listed(self, window: ListingWindow, checked_to: dict[PartitionId, int]) -> None: ...
 

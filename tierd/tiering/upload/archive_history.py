@@ -9,40 +9,37 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.segments.local_files import read_snapshot
-from tierd.archive.segments.open_transactions import (
-    Decision,
-    SegmentLookup,
-    follow_transactions,
-    read_producers,
-    written_by_ms,
-)
-from tierd.archive.segments.remote_batches import iter_batches
-from tierd.archive.segments.transaction_history import (
-    OpenTransaction,
-    RangeTransactions,
-    TransactionOutcome,
-    continue_history,
-    list_open,
-    merge_entries,
-    with_open,
-)
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.segments.local_files import read_snapshot
+from tierd.reader.segments.log_stream import iter_batches
+from tierd.reader.segments.transactions import (
+    Decision,
+    OpenTransaction,
+    RangeTransactions,
+    SegmentLookup,
+    TransactionOutcome,
+    continue_history,
+    follow_transactions,
+    list_open,
+    merge_entries,
+    read_producers,
+    with_open,
+    written_by_ms,
+)
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
-from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.segment.manifest import IndexFiles
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import log_file
+from tierd.storage.format.indexes import AbortedEntry, encode_txn_index
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import ENTRY_BYTES, HEAD_BYTES, ProducerEntry, encode_snapshot, parse_snapshot
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.index_files import read_source_aborts
-from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
-from tierd.tiering.upload.segment_slice import locate_data
+from tierd.tiering.upload.segment_slice import KafkaLog, KafkaLogView, locate_data
 
 log = logging.getLogger(__name__)
 

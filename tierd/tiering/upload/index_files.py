@@ -4,29 +4,34 @@ Local files are trimmed and checked. Missing or corrupt ones are rebuilt as stor
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from zlib import crc32
 
-from tierd.archive.segments.batch_replay import select_aborts
-from tierd.archive.segments.local_files import read_file, read_valid_txn_index
-from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.reader.segments.local_files import read_file, read_snapshot, read_valid_txn_index
+from tierd.reader.segments.producer_state import find_snapshot, select_aborts
+from tierd.reader.segments.transactions import TransactionOutcome, read_marker
+from tierd.remote.format.segment.manifest import IndexFiles
+from tierd.remote.format.views import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
+from tierd.storage.format.indexes import (
+    TXN_ENTRY_BYTES,
+    AbortedEntry,
+    encode_time_entry,
+    encode_txn_index,
+    parse_txn_index,
+)
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.format.segment_scan import read_header
-from tierd.storage.format.time_index import encode_time_entry
-from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
-from tierd.storage.recovery.txn_index_rebuild import find_aborted
+from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
+from tierd.storage.recovery.segment_recovery import find_aborted
 from tierd.storage.segment.sparse_index import IndexBuilder, OffsetEntries, TimeEntries
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.upload.batch_validator import BatchValidator, validate_file
-from tierd.tiering.upload.log_boundaries import open_log
-from tierd.tiering.upload.producer_snapshots import snapshot_at
+from tierd.tiering.upload.batch_validator import BatchValidator, open_log, validate_file
 from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
 
 
@@ -156,7 +161,7 @@ def read_source_aborts(directory: Path, segment: SegmentView) -> list[AbortedEnt
     """Return the segment's entries in Kafka's transaction index, which may be growing, missing or corrupt."""
     try:
         raw = read_file(directory / file_names.txn_index_file(locate_data(segment)[0]))
-        entries = parse_txn_index(raw[: len(raw) - len(raw) % ENTRY_BYTES])
+        entries = parse_txn_index(raw[: len(raw) - len(raw) % TXN_ENTRY_BYTES])
     except FileNotFoundError, CorruptFile:
         return []
     return select_aborts(entries, segment.base, segment.next_base)
@@ -206,3 +211,51 @@ def _clip(entries: list[EpochEntry], segment: SegmentView) -> tuple[EpochStart, 
         for entry, end in zip(entries, ends, strict=True)
         if max(entry.start_offset, segment.base) < min(end, segment.next_base)
     )
+
+
+# --- Finds the producer snapshot at the end of a local segment, and rebuilds it if its file is missing. Blocking.
+def snapshot_at(
+    directory: Path,
+    closed: Iterable[SegmentView],
+    offset: int,
+    keep: Callable[[int, bytes], None] = lambda *_: None,
+    read_archived: Callable[[int], bytes | None] = lambda _: None,
+) -> bytes:
+    """Return the producer snapshot at *offset*, the end of a *closed* segment.
+
+    If its file is missing or corrupt, replay the segments since the previous snapshot. *keep* receives the offset and
+    the content of each snapshot that is rebuilt. If the directory has no earlier one, *read_archived* returns the
+    bucket's snapshot at the first local offset. Raises TierdError, OSError.
+    """
+    if (stored := read_snapshot(directory, offset)) is not None:
+        return stored
+    below = sorted((segment for segment in closed if segment.next_base <= offset), key=lambda segment: segment.base)
+    if not below:
+        keep(offset, empty := encode_snapshot([]))
+        return empty
+    ends = dict(zip(below, [*(segment.base for segment in below[1:]), offset], strict=True))
+
+    def read(segment: SegmentView) -> bytes | None:
+        return read_snapshot(directory, ends[segment]) or (
+            segment.snapshot if isinstance(segment, SegmentSlice) else None
+        )
+
+    found, later = find_snapshot(reversed(below), read)
+    start = below[0].base
+    snapshot = found or read_snapshot(directory, start) or read_archived(start) or encode_snapshot([])
+    for segment in later:
+        snapshot = _replay(directory, segment, snapshot)
+        keep(ends[segment], snapshot)
+    return snapshot
+
+
+def _replay(directory: Path, segment: SegmentView, before: bytes) -> bytes:
+    """Return the snapshot after *segment*, given the one *before* it."""
+    producers = ProducerStateManager.from_entries(parse_snapshot(before), seen_ms=0)
+    with open_log(directory, segment.base) as file:
+
+        def apply(position: int, header: BatchHeader) -> None:
+            apply_batch(producers, header, os.pread(file.fd, header.size_bytes, position) if header.control else b"", 0)
+
+        validate_file(file, segment, apply)
+    return encode_snapshot(producers.entries())

@@ -4,20 +4,19 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload.archive_history import ArchiveHistory, LastUpload
+from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
-from tierd.tiering.upload.upload_window import UploadWindow
 
 
 @dataclass(frozen=True, slots=True)

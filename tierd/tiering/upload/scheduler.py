@@ -14,24 +14,25 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.lost_segments import LostSegment
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.base.backoff import Backoff
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import covers
+from tierd.base.retry import Backoff
 from tierd.base.text import printable
+from tierd.reader.catalog.lost_segments import LostSegment
+from tierd.reader.catalog.schema import CatalogSegment
 from tierd.remote.errors import ClaimLost
-from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability
-from tierd.remote.status.unverified import UnverifiedReason
-from tierd.remote.status.views import CorruptSegment, Waiting, WaitReason
+from tierd.remote.format.failures import Failure, Operation, error_text, is_permanent, is_unavailability
+from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.views import CorruptSegment, Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.failure_tracker import is_reportable
-from tierd.tiering.core.upload_policy import (
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.failures import is_reportable
+from tierd.tiering.upload.batch_validator import MisnumberedBatch
+from tierd.tiering.upload.policy import (
     UploadInputs,
     UploadPlan,
     as_if_rolled,
@@ -41,7 +42,6 @@ from tierd.tiering.core.upload_policy import (
     uncopied,
     why_waiting,
 )
-from tierd.tiering.upload.batch_validator import MisnumberedBatch
 from tierd.tiering.upload.runner import StagedUpload, UploadRunner
 from tierd.tiering.upload.segment_uploader import UploadCancelled
 

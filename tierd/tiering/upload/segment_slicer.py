@@ -8,14 +8,17 @@ replayed to find the producer state at the end of the range and the aborted tran
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.archive.segments.batch_replay import RangeSummary, select_aborts, summarize_range
-from tierd.archive.segments.local_files import read_snapshot
+from tierd.base.ids import TopicPartition
+from tierd.config.topic_settings import TopicSettings
+from tierd.reader.segments.local_files import read_snapshot
+from tierd.reader.segments.producer_state import RangeSummary, select_aborts, summarize_range
+from tierd.reader.wal.converted import ConvertedSegment
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
 from tierd.storage.state.producer_state import ProducerStateManager
-from tierd.storage.view import SegmentView
-from tierd.tiering.upload.index_files import read_source_aborts
-from tierd.tiering.upload.log_boundaries import LogFile, open_log
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.upload.batch_validator import LogFile, open_log
+from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes, read_source_aborts
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary, SegmentSlice
 
 
@@ -89,3 +92,32 @@ class SegmentSlicer:
             aborted=tuple(select_aborts([*summary.aborted, *indexed], start, stop)),
             is_early=is_early,
         )
+
+
+# --- Presents a segment that was converted from the write-ahead log to the uploader, as a log with one closed segment.
+def view_converted(converted: ConvertedSegment, *, leader_epoch: int, now_ms: int) -> PartitionView:
+    entry = converted.entry
+    segment = IndexedSegment(
+        base=entry.base,
+        next_base=entry.next_base,
+        size_bytes=entry.size_bytes,
+        largest_timestamp_ms=entry.largest_timestamp_ms,
+        append_ms=entry.append_ms or now_ms,
+        load_indexes=lambda: SegmentIndexes(converted.read_index_files(), entry.epochs),
+    )
+    return PartitionView(
+        name=TopicPartition(converted.topic, converted.part.partition),
+        id=converted.part,
+        directory=converted.log_path.parent,
+        settings=TopicSettings(),
+        log_start=entry.base,
+        local_start=entry.base,
+        log_end=entry.next_base,
+        last_stable=entry.next_base,
+        recovery_point=entry.next_base,
+        leader_epoch=leader_epoch,
+        closed=(segment,),
+        active_base=entry.next_base,
+        active_bytes=0,
+        active_append_ms=None,
+    )

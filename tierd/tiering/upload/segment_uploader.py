@@ -17,26 +17,29 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.interrupted_uploads import server_time_ms
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import NO_LAYOUT, CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_ms
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import NO_LAYOUT, CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import server_time_ms
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.object_keys import Keys, SegmentName
-from tierd.remote.object_limits import check_object_size
-from tierd.remote.segment.chunk_index import ChunkIndex
-from tierd.remote.segment.index_bundle import join_indexes
-from tierd.remote.segment.keyring import NO_KEYS, KeyRing
-from tierd.remote.segment.manifest import Manifest, ManifestEncryption, encode_manifest
-from tierd.remote.segment.transform import Transform
-from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
+from tierd.remote.format.segment.chunk_index import ChunkIndex
+from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.format.segment.manifest import (
+    Manifest,
+    ManifestEncryption,
+    SegmentExtras,
+    encode_manifest,
+    join_indexes,
+    to_metadata,
+)
+from tierd.remote.format.segment.transform import Transform
+from tierd.remote.object_keys import Keys, SegmentName, check_object_size
 from tierd.remote.store import ObjectStore
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.scheduler import TransferScheduler
@@ -49,10 +52,17 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
 from tierd.tiering.upload.batch_validator import BatchValidator
-from tierd.tiering.upload.log_object import StorageEncoding, ValidatingLogReader, is_worth_compressing, send_log
-from tierd.tiering.upload.multipart import ObjectUpload, check_response, is_definite_refusal
+from tierd.tiering.upload.log_object import (
+    ObjectUpload,
+    StorageEncoding,
+    UploadWindow,
+    ValidatingLogReader,
+    check_response,
+    is_definite_refusal,
+    is_worth_compressing,
+    send_log,
+)
 from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
-from tierd.tiering.upload.upload_window import UploadWindow
 
 
 class UploadCancelled(TierdError):

@@ -19,7 +19,7 @@ A partition that needs the objects is a `Hold`, and a single hold keeps them for
 objects 1, 2 and 3 have `logged_end` 100, 200 and 300 for a partition whose segments end at 250. Objects 1 and 2 are
 released. Object 3 is held for the offsets 250 to 299, and so is every later object.
 
-`coverage.py` collects the inputs, and `releaser.py` applies the decision. remote/PROTOCOLS.md ("Deleting objects") has
+`releaser.py` collects the inputs, and `releaser.py` applies the decision. remote/PROTOCOLS.md ("Deleting objects") has
 the protocol.
 """
 
@@ -30,8 +30,8 @@ from enum import Enum
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect
 from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.format.wal.tables import PartitionState, WalRange
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.tables import PartitionState, WalRange
 
 GRACE_MS = 15 * 60_000
 """A released object stays this long, for the readers and copies that have seen earlier heads."""

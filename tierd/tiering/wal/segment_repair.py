@@ -14,28 +14,27 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.lost_segments import LostSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.status_queries import list_accepted_gaps
-from tierd.archive.wal.conversion import convert_wal
-from tierd.archive.wal.converted import ConvertedSegment
-from tierd.archive.wal.downloads import read_preambles
-from tierd.archive.wal.plan import WalPlan, build_plan
-from tierd.archive.wal.range_filter import RangeFilter
-from tierd.archive.wal.stored_logs import StoredLog
-from tierd.archive.wal.tail import read_wal_tail
-from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, intersect
 from tierd.config.state_files import WAL_STAGING
+from tierd.reader.catalog.lost_segments import LostSegment
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.catalog.status_queries import list_accepted_gaps
+from tierd.reader.wal.conversion import convert_wal
+from tierd.reader.wal.converted import ConvertedSegment
+from tierd.reader.wal.downloads import read_preambles
+from tierd.reader.wal.plan import RangeFilter, WalPlan, build_plan
+from tierd.reader.wal.stored_logs import StoredLog
+from tierd.reader.wal.tail import read_wal_tail
 from tierd.remote.errors import KeyMissing
-from tierd.remote.status.unverified import UnverifiedReason
-from tierd.remote.store_factory import Bucket
+from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.upload.converted_log import view_converted
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.upload.segment_slicer import view_converted
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
 
 log = logging.getLogger(__name__)

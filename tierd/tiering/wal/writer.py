@@ -33,7 +33,7 @@ By default, the WAL only limits what a lost host takes with it, and no request w
 steps, in this order:
 
 1. Cut. The broker reads all log ends in one turn of its event loop (`broker/wal/cutter.py`), so a cut is consistent
-   across partitions. `broker/transactions/cut_rules.py` keeps transactions atomic in it.
+   across partitions. `broker/transactions/markers.py` keeps transactions atomic in it.
 2. Flush. The broker commits the logs up to the cut. Otherwise a power failure could shorten a log, which would then
    assign offsets that the WAL has to other records.
 3. Write. This module uploads the object.
@@ -53,7 +53,7 @@ never deleted, so it holds however long this process pauses. Step 4 is skipped i
     Step 4 finds a fence    Nothing more is acknowledged or uploaded. The successor recovers the object if its listing
                             has it, and otherwise ignores it forever.
     The tierer restarts     The broker calls `open` again, and continues from the state in the bucket.
-    A local file is         The upload fails. The partition is then left out (`admission.py`) and its `logged_end` stays
+    A local file is         The upload fails. The partition is then left out (`CutAdmission`) and its `logged_end` stays
     unreadable              where it is, so that the other partitions can continue.
 
 An error therefore does not tell a client that its records are absent. As in Kafka, the outcome is unknown.
@@ -62,36 +62,47 @@ Part 2: when an object may be deleted
 -------------------------------------
 An object is *released* once its records are in segments, deleted or in later objects, and its group offsets are stored
 elsewhere too. Age alone never releases it. `release_policy.py` decides this, `releaser.py` notes the decision in the
-WAL record (`record_keeper.py`), and `cleaner.py` deletes the object 15 minutes later, after a claim check. A fenced
+WAL record (`record_keeper.py`), and `releaser.py` deletes the object 15 minutes later, after a claim check. A fenced
 run's late upload must also be 24 hours old. An erasure or a key rotation skips both waits.
 
 Part 3: what a recovery takes
 -----------------------------
-`archive/wal/tail.py` finds the newest readable state, and ignores the late objects of fenced runs. From that state and
-the segments, `archive/wal/plan.py` derives which offsets the objects must have, before any batch is read. Those that
+`reader/wal/tail.py` finds the newest readable state, and ignores the late objects of fenced runs. From that state and
+the segments, `reader/wal/plan.py` derives which offsets the objects must have, before any batch is read. Those that
 cannot be read are reported as lost, and the later ones are kept. The result is ordinary segments, which `restore` and
 `replay` read, and which a daemon uploads at startup (`tiering/repair/wal_recovery.py`).
 """
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.reader.wal.plan import LaterRuns
+from tierd.reader.wal.tail import WalTail
+from tierd.remote.errors import NotFound
+from tierd.remote.format.claims import OwnerClaim
+from tierd.remote.format.failures import Operation, error_text, is_unavailability
+from tierd.remote.format.wal.objects import read_preamble
+from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, PartitionState, PartitionUpdate, WalSection
 from tierd.remote.object_keys import WAL_START, WalPosition
-from tierd.remote.status.failures import error_text, is_unavailability
-from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, WalSection
-from tierd.remote.wal.tables import PartitionState
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.wal.admission import Admitted, CutAdmission
-from tierd.tiering.wal.object_uploader import ObjectContent, WalObjectUploader, require_writable
-from tierd.tiering.wal.range_reader import UnreadableRange
+from tierd.remote.store import ObjectStore
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.options import COMMIT_WITHIN_MS
+from tierd.tiering.upload.publisher import MetadataPublisher
+from tierd.tiering.wal.object_uploader import (
+    ObjectContent,
+    State,
+    StateTable,
+    UnreadableRange,
+    WalObjectUploader,
+    find_read_error,
+    require_writable,
+)
 from tierd.tiering.wal.record_keeper import WalEnd, WalRecordKeeper
-from tierd.tiering.wal.resumption import list_inherited_rows, list_logged_ends
-from tierd.tiering.wal.state_table import State, StateTable
 
 RECORD_POLL_MS = 5_000
 """The interval at which to call `update_record`."""
@@ -283,3 +294,137 @@ class WalWriter:
         if is_due and context.held and not self._keeper.is_current:
             await self._keeper.save()
             self._recorded_ms = now_ms
+
+
+# --- Decides which partitions of a cut can be logged now, and first writes the metadata that a recovery of them needs.
+# A partition that is left out does not fail the cut. Its `logged_end` stays, nothing more is acknowledged for it as
+# being in the bucket, and the broker offers it again. It is left out if:
+#
+# - its topic is deleted, or the topic's file could not be written to the bucket,
+# - an erasure has passed the log start offset of the cut, whose batches may therefore include erased records,
+# - its local files cannot be read, or
+# - it passes a gap in the local log, or an empty segment, that the partition's head in the bucket does not describe
+#   yet. Readers would take these offsets for damage to the WAL.
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    names: dict[Uuid, str]
+    """The live topics of the cut whose topic file is in the bucket."""
+    left_out: set[PartitionId]
+
+
+class CutAdmission:
+    """Event loop thread only."""
+
+    def __init__(self, context: TiererContext, publisher: MetadataPublisher) -> None:
+        self._context = context
+        self._publisher = publisher
+        self._unreadable: dict[PartitionId, str] = {}
+        """The ranges of these partitions are checked before an upload. The others are read only once."""
+
+    async def admit(self, cut: Cut) -> Admitted:
+        """Raise RemoteUnavailable."""
+        names = await self._publish_topics(cut)
+        left_out = await self._select_unreadable(cut.partitions)
+        for partition in cut.partitions:
+            part = partition.part
+            is_being_erased = partition.log_start < self._context.catalog.erased.of(part)
+            if part.topic_id not in names or is_being_erased:
+                left_out.add(part)
+            elif partition.passes_gap or partition.skips_uploaded:
+                publish = self._publish_gaps if partition.passes_gap else self._publish_empty_segment
+                if not await publish(partition):
+                    left_out.add(part)
+        return Admitted(names, left_out)
+
+    async def _publish_topics(self, cut: Cut) -> dict[Uuid, str]:
+        """Write the changed topic files, and return the names of the cut's live topics that have one."""
+        topic_ids = dict.fromkeys(partition.part.topic_id for partition in cut.partitions)
+        topics = [found[0] for found in map(self._context.catalog.topic, topic_ids) if found is not None]
+        refused = await self._publisher.write_topics()
+        live = (topic for topic in topics if topic.deleted_ms is None and topic.topic_id not in refused)
+        return {topic.topic_id: topic.topic for topic in live}
+
+    async def find_unreadable(self, partitions: Sequence[PartitionUpdate]) -> None:
+        """Read *partitions* after a failed upload, so that the next one can leave out all that are still unreadable."""
+        self._unreadable.update(await asyncio.to_thread(_find_read_errors, partitions))
+
+    async def _select_unreadable(self, partitions: Sequence[PartitionUpdate]) -> set[PartitionId]:
+        """Report and return the partitions that the broker could not read, or that are still unreadable here."""
+        if self._unreadable:
+            suspects = [partition for partition in partitions if partition.part in self._unreadable]
+            self._unreadable = await asyncio.to_thread(_find_read_errors, suspects)
+        errors = self._unreadable | {partition.part: partition.error for partition in partitions if partition.error}
+        unreadable = set(errors)
+        for deleted in (partition.part for partition in partitions if partition.is_deleted):
+            del errors[deleted]
+        self._context.failures.retain(Operation.WAL, errors)
+        for part, error in errors.items():
+            self._context.partition_failed(Operation.WAL, TierdError(error), part)
+        return unreadable
+
+    async def _publish_gaps(self, partition: PartitionUpdate) -> bool:
+        """Record which missing offsets are lost or purged, and return whether that has succeeded.
+
+        A new gap does not make the head dirty until the uploads reach it, so a clean head is written too.
+        """
+        view = self._context.views.get(partition.part)
+        if view is None or any(start < partition.logged_end for start, _ in self._context.purges.list_in(view)):
+            return False
+        if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
+            return False
+        return await self._publisher.write_heads([partition.part])
+
+    async def _publish_empty_segment(self, partition: PartitionUpdate) -> bool:
+        """Return whether the bucket shows the uploaded end. An empty segment has no objects; only the head has it."""
+        last = self._context.catalog.last(partition.part)
+        return last is None or bool(last.remote.size_bytes) or await self._publisher.ensure_head_current(partition.part)
+
+
+def _find_read_errors(partitions: Sequence[PartitionUpdate]) -> dict[PartitionId, str]:
+    return {partition.part: error for partition in partitions if (error := find_read_error(partition.ranges))}
+
+
+# --- Finds the offsets after which a new run, or a restarted tierer, may continue the write-ahead log. Blocking.
+# A new state repeats the promise of the previous one: that the objects from `since` on have the partition. If one of
+# them is missing, that would be false. The partition then gets no offset here, and the broker logs it again from the
+# end of its segments.
+def list_logged_ends(store: ObjectStore, tail: WalTail) -> dict[PartitionId, LoggedEnd]:
+    """Return the ends of the partitions whose objects are all there. Raise RemoteUnavailable."""
+    missing = _find_last_missing(store, tail)
+    return {
+        part: LoggedEnd(row.logged_end, row.leader_epoch)
+        for part, row in tail.state.items()
+        if missing is None or missing < row.since
+    }
+
+
+def list_inherited_rows(tail: WalTail, claims: Sequence[OwnerClaim]) -> dict[PartitionId, PartitionState]:
+    """Return the rows with which the next state begins.
+
+    A log that a later run has begun at offset 0, as after a promotion's cut, is in no cut until it has a record. Its
+    old row would pass for one of that run, and promise the records that the run has superseded.
+    """
+    later = LaterRuns(claims, tail.state_position.epoch)
+    return {part: row for part, row in tail.state.items() if later.find_first_append(part) > 0}
+
+
+def _find_last_missing(store: ObjectStore, tail: WalTail) -> WalPosition | None:
+    """Follow the chain of objects back to `first`, and return the position at which it breaks, or None.
+
+    A hole in the sequence numbers may be a failed upload, so the header after it is asked for its predecessor.
+    """
+    first = WAL_START if tail.record is None else tail.record.first
+    position = tail.state_position
+    while position != WAL_START and position >= first:
+        if position not in tail.objects:
+            return position
+        previous = WalPosition(position.epoch, position.sequence - 1)
+        if previous not in tail.objects:
+            try:
+                previous = read_preamble(store, tail.objects[position], position).header.previous or WAL_START
+            except NotFound, CorruptFile:
+                return position
+        if previous >= position:
+            return position
+        position = previous
+    return None

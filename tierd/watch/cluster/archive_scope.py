@@ -13,12 +13,18 @@ from functools import partial
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
-from tierd.config.watch import is_archived_by_name
-from tierd.remote.metadata.topic_ids import read_topic_ids
-from tierd.remote.metadata.watch_scope import LeftOutTopic, NodeScope, TrimmedTopic, WatchScope, update_watch_scope
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.model.source_rules import judge_start
+from tierd.config.source_cluster import is_archived_by_name
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.topic_files import (
+    LeftOutTopic,
+    NodeScope,
+    TrimmedTopic,
+    WatchScope,
+    read_topic_ids,
+    update_watch_scope,
+)
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.source_rules import judge_start
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.pins.pin_store import PinStore
 

@@ -7,20 +7,22 @@ that it was replaced. Until then it responds with its old epoch.
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, ConfigEntry, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
+from tierd.base.files import Disk
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_names import OFFSETS_TOPIC
-from tierd.kafka_client.admin import TIMEOUT_S, create_admin, describe_names, omit_errors, require
-from tierd.remote.metadata.watch_scope import TrimmedTopic
-from tierd.watch.cluster.deletion_evidence import TopicLookup
-from tierd.watch.cluster.peer_client import PeerClient
+from tierd.kafka_client.admin import TIMEOUT_S, KafkaAdmin, create_admin, describe_names, omit_errors, require
+from tierd.remote.format.topic_files import TopicIdFile, TrimmedTopic
+from tierd.tiering.interface.options import WatchOptions
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
+from tierd.watch.pins.pin_manager import WatchedLogDirs
 
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs CPU time for every topic."""
@@ -307,3 +309,97 @@ def _placements(topic: TopicMetadata) -> dict[int, Placement]:
         number: Placement(partition.leader if partition.leader >= 0 else None, frozenset(partition.isrs))
         for number, partition in topic.partitions.items()
     }
+
+
+# --- Asks the other brokers for their view of the cluster. Blocking, and not thread-safe.
+# A broker that is cut off from its cluster keeps reporting itself as the leader, with its last end offsets.
+_ATTEMPTS: Final = 3
+"""librdkafka chooses the broker that responds. A new client starts with one of its bootstrap servers."""
+
+
+class PeerClient:
+    def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
+        self.properties = properties
+        """Any thread may replace them."""
+        self._timeout_s = timeout_s
+        self._admin: KafkaAdmin | None = None
+        self._admin_properties: Mapping[str, str] = {}
+
+    def fetch_metadata(self, node: int | None, addresses: Mapping[int, str]) -> ClusterMetadata | None:
+        """Return the metadata of a broker other than *node*, or None if none responds. *addresses* are by broker id."""
+        servers = ",".join(address for broker, address in sorted(addresses.items()) if broker != node)
+        if not servers:
+            return None
+        wanted = {**self.properties, "bootstrap.servers": servers}
+        if self._admin is None or wanted != self._admin_properties:
+            if self._admin is not None:
+                self._admin.close()
+            self._admin = create_admin(wanted, self._timeout_s)
+            self._admin_properties = wanted
+        for _ in range(_ATTEMPTS):
+            try:
+                metadata = self._admin.fetch_metadata()
+            except KafkaException:
+                self._admin.close()  # librdkafka would keep choosing a frozen broker
+                return None
+            if metadata.orig_broker_id != node:
+                return metadata
+            self._admin.close()
+        return None
+
+
+# --- Decides whether Kafka has deleted an archived topic. No I/O.
+# Only a statement by the cluster is evidence. A topic that is absent from a listing may be hidden by a missing
+# permission, and one that is absent from this broker may be on another.
+@dataclass(frozen=True, slots=True)
+class TopicLookup:
+    """A cluster's response to a request for topics by name."""
+
+    cluster_id: str
+    topic_ids: Mapping[str, Uuid | None]
+    """None if the cluster states that there is no such topic, and NO_ID if it has no topic ids."""
+    errors: Mapping[str, str]
+    """The error for each other name, such as a missing permission."""
+    partition_counts: Mapping[str, int] = field(default_factory=dict)
+
+
+def is_deleted(topic_id: Uuid, assigned: TopicIdFile, lookup: TopicLookup) -> bool:
+    """Return whether *lookup* proves the deletion of the topic that is archived under *topic_id*.
+
+    *assigned* has the ids that tierd assigned to topics of its name. The caller must have checked that the lookup is
+    from the archived cluster.
+    """
+    if assigned.topic not in lookup.topic_ids:
+        return False
+    kafka_id: Uuid | None = topic_id
+    for history in assigned.histories:
+        if history.topic_id == topic_id:
+            if not history.watched or history.cluster_id != lookup.cluster_id:
+                return False
+            # A newer history proves nothing: tierd also starts one when it cannot recognize a log.
+            kafka_id = history.kafka_topic_id
+    current_id = lookup.topic_ids[assigned.topic]
+    return current_id is None or (kafka_id is not None and current_id not in (NO_ID, kafka_id))
+
+
+def is_superseded(topic_id: Uuid, assigned: TopicIdFile) -> bool:
+    """Return whether watch mode has given a later id to the name, so that *topic_id* gets no further records."""
+    watched = [history.topic_id for history in assigned.histories if history.watched]
+    return topic_id in watched[:-1]
+
+
+# --- Opens the two sources of information about the watched Kafka broker: its log directories and its cluster.
+@dataclass(frozen=True, slots=True)
+class BrokerAccess:
+    log_dirs: WatchedLogDirs
+    cluster: ClusterClient
+
+
+def open_broker_access(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> BrokerAccess:
+    """Open the Kafka broker's log directories and create the admin client for its cluster.
+
+    Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise.
+    """
+    pin_dirs = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
+    log_dirs = WatchedLogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links)
+    return BrokerAccess(log_dirs, ClusterClient(options.client, clock))

@@ -11,23 +11,22 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
-from tierd.base.grace_period import GracePeriod
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.retry import GracePeriod
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.storage.format import file_names
-from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.tiering.upload.log_boundaries import read_log_end
+from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory
+from tierd.tiering.upload.batch_validator import read_log_end
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_client import ClusterClient
-from tierd.watch.log_dirs.kafka_checkpoints import (
+from tierd.watch.kafka_checkpoints import (
     applicable_ends,
     ends_from_checkpoints,
     read_high_watermark_files,
     stat_high_watermark_files,
 )
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.replicas import EndOffsets, Replica
+from tierd.watch.model.replicas import EndOffsets, Replica, Subscription
 
 log = logging.getLogger(__name__)
 ActiveSegmentStat = tuple[int, int, int]

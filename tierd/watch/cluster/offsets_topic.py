@@ -12,16 +12,16 @@ from tierd.base.ids import TopicPartition
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format.file_names import Suffix, partition_directory
 from tierd.storage.recovery.directory_inspection import resolve_files
-from tierd.tiering.commit_history.source import (
+from tierd.tiering.snapshots.commit_source import (
     PARTITION_READ_BYTES,
     READ_BYTES,
     LogEnd,
     OffsetsTopicDenied,
     OffsetsTopicState,
 )
-from tierd.tiering.upload.log_boundaries import LogFile, open_log
+from tierd.tiering.upload.batch_validator import LogFile, open_log
 from tierd.watch.cluster.cluster_poller import ClusterPoller
-from tierd.watch.log_dirs.kafka_checkpoints import is_in_epoch
+from tierd.watch.kafka_checkpoints import is_in_epoch
 
 
 class WatchedOffsetsTopic:

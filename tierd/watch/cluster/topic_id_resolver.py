@@ -11,21 +11,19 @@ import logging
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.text import printable
-from tierd.remote.metadata.topic_ids import list_topic_ids
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.remote.format.topic_files import list_topic_ids
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.topic_ids.assignment import FollowerLagging, TopicIdResolution, resolve_topic_id
-from tierd.tiering.topic_ids.fingerprints import FingerprintReader
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.topic_ids import FingerprintReader, FollowerLagging, TopicIdResolution, resolve_topic_id
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.replicas import Replica
-from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
+from tierd.watch.model.replicas import Replica, Subscription
+from tierd.watch.pins.pin_manager import WatchedLogDirs
 
 log = logging.getLogger(__name__)
 

@@ -1,24 +1,31 @@
-"""`tierd copy` in watch mode, where some uploads become eligible only after an earlier one. Event loop only."""
+"""`tierd copy`, `gaps vouch` and `retention` in watch mode."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
-from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import Waiting, WaitReason
-from tierd.tiering.model.command_results import (
+from tierd.reader.listing.page_loader import PageLoader
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.views import ArchivedTopic, Waiting, WaitReason
+from tierd.tiering.interface.command_results import (
     SKEW_WAIT_MS,
     CommandOutcome,
     CommandResult,
+    PinnedRange,
     ProgressCallback,
     UnfinishedPartition,
     with_failures,
 )
+from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_watched
 from tierd.watch.model.replicas import Replica
+from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.watch_tierer import WatchTierer
 
+# --- `tierd copy` in watch mode, where some uploads become eligible only after an earlier one. Event loop only.
 _TAKEOVER_ATTEMPTS = 3
 """How often a partition is loaded again because another instance has written its head during the command."""
 _STABLE_ATTEMPTS = 8
@@ -211,3 +218,54 @@ class WatchCopy:
         blocker = self.tierer.leadership.blockers.get(part)
         cause = "they are not pinned yet; try again" if blocker is None else blocker.reason
         return Waiting(WaitReason.ACTIVE, f"{offsets} are not uploaded: {cause}")
+
+
+# --- `tierd gaps vouch`: uploads a topic's stranded pins at the operator's request. Event loop only.
+_PASSES = 2
+"""Only an upload finds the pins that contradict the archive. The second pass keeps those as a displaced topic."""
+
+
+async def vouch_for_pins(pipeline: WatchPipeline, topic: str, *, is_dry_run: bool) -> tuple[PinnedRange, ...]:
+    """Return the records that were stranded. Raises UsageError if there are none, TierdError, OSError."""
+    manager = pipeline.pin_manager
+    await pipeline.run_once()
+    found = tuple(
+        PinnedRange(topic, item.part.partition, item.start, item.stop, str(item.folder))
+        for item in (*manager.stranded.records, *manager.unconnected.list_stranded())
+        if item.topic == topic
+    )
+    if not found:
+        raise UsageError(f"this node has no stranded pins of topic {topic!r}; see `tierd status` on each node")
+    if is_dry_run:
+        return found
+    if not manager.context.held:
+        raise RemoteUnavailable(manager.context.claim.detail)
+    for _ in range(_PASSES):
+        await pipeline.poller.run_in_thread(lambda: manager.vouch_for_topic(topic))
+        await pipeline.gap_filler.fill_now()
+    return found
+
+
+# --- The retention preview of a running watch mode daemon, which covers the whole cluster. Event loop only.
+async def preview_cluster(
+    tierer: WatchTierer, topics: Iterable[ArchivedTopic], within_ms: int, only: str | None
+) -> tuple[RetentionPreview, ...]:
+    """Preview the partitions that this broker leads, and those of the archived *topics* that other brokers lead.
+
+    The other nodes are assumed to have the same settings as this one.
+    """
+    context, pipeline, inventory = tierer.context, tierer.pipeline, tierer.leadership.inventory
+    pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
+    found = [row for row in await tierer.retention.preview(within_ms, only) if context.views.get(row.part) is not None]
+    in_kafka = {name.topic for led in pipeline.poller.cluster.led_by.values() for name in led}
+    in_kafka -= {excluded.topic for excluded in tierer.exclusions.refresh()}
+    for topic in topics:
+        if only in (None, topic.name) and topic.name in in_kafka:
+            now_ms = context.clock.now_ms()
+            policy = context.policies.get_last_known(topic.topic_id)
+            preview = partial(
+                preview_watched, inventory.catalog, topic, context.options.topics, policy, read=pages.read
+            )
+            rows = await asyncio.to_thread(list, preview(now_ms=now_ms, within_ms=within_ms))
+            found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)
+    return limit_rows(found)

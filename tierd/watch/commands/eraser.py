@@ -14,19 +14,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from tierd.archive.catalog.head_end import read_head_end
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import CUTS
-from tierd.remote.metadata.heads import Head, HeadFields, update_head
+from tierd.reader.catalog.partition_loader import read_head_end
+from tierd.remote.format.heads import Head, HeadFields, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import parse_segment_file
-from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
-from tierd.tiering.model.command_results import ProgressCallback
-from tierd.tiering.model.erasure import (
+from tierd.tiering.erase.plan import (
     ErasedPartition,
     ErasePlan,
+    EraseProgress,
     EraseResult,
     EraseTarget,
     Erasure,
@@ -34,10 +32,12 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     describe_offsets,
 )
+from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
+from tierd.tiering.interface.command_results import ProgressCallback
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.commands.erasure_planner import ErasurePlanner
-from tierd.watch.model.erased_records import with_erasure
-from tierd.watch.model.rounds import FULL_ROUND
+from tierd.watch.model.head_coverage import with_erasure
+from tierd.watch.model.replicas import FULL_ROUND
 from tierd.watch.watch_tierer import WatchTierer
 
 log = logging.getLogger(__name__)

@@ -6,23 +6,18 @@ from dataclasses import dataclass, field, replace
 from itertools import batched
 from pathlib import Path
 
-from tierd.archive.catalog.epoch_history import epoch_at
-from tierd.archive.catalog.segment_loader import to_segment_view
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.base.text import printable
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.metadata.displaced_topics import is_displaced
-from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head
-from tierd.remote.metadata.loss_map import LossMap
-from tierd.remote.metadata.node_reports import read_nodes
-from tierd.remote.metadata.topic_ids import TopicIdFile, read_topic_ids
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.overlap_resolution import epoch_at
+from tierd.reader.catalog.segment_loader import to_segment_view
+from tierd.remote.format.heads import ALL_OFFSETS, Head, LossMap, load_head
+from tierd.remote.format.node_reports import read_nodes
+from tierd.remote.format.topic_files import TopicIdFile, is_displaced, read_topic_ids
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView
-from tierd.tiering.erase.batch_times import has_only_older_batches
-from tierd.tiering.erase.expired_segments import read_expired_segments
-from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects, find_displaced_topics, find_partitions
-from tierd.tiering.model.erasure import (
+from tierd.tiering.erase.plan import (
     ErasedPartition,
     ErasePlan,
     EraseTarget,
@@ -34,7 +29,15 @@ from tierd.tiering.model.erasure import (
     find_stop,
     is_older,
 )
-from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted
+from tierd.tiering.erase.topic_objects import (
+    ListedObjects,
+    TopicObjects,
+    find_displaced_topics,
+    find_partitions,
+    has_only_older_batches,
+    read_expired_segments,
+)
+from tierd.watch.cluster.cluster_client import TopicLookup, is_deleted
 from tierd.watch.model.replicas import EndOffsets
 from tierd.watch.pipeline import WatchPipeline
 

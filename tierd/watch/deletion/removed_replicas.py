@@ -5,30 +5,156 @@ in the catalog until a head has them.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.metadata.json_document import DocumentCodec, Id
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.upload.log_boundaries import read_log_end
+from tierd.reader.catalog.overlap_resolution import epoch_at
+from tierd.remote.format.documents import DocumentCodec, Id
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.topic_files import read_topic_ids
+from tierd.remote.format.views import EpochStart
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.upload.batch_validator import read_log_end
+from tierd.watch.cluster.cluster_client import TopicLookup, is_deleted
 from tierd.watch.cluster.cluster_poller import ClusterPoller
-from tierd.watch.cluster.deletion_evidence import TopicLookup
-from tierd.watch.deletion.deleted_pins import DeletedPins
-from tierd.watch.deletion.in_sync_check import InSyncCheck
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.replicas import Replica
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.model.replicas import Placement, Replica, Subscription
 from tierd.watch.pins.pin_manager import PinManager
+from tierd.watch.pins.pin_store import StrandedRecords
 
+# --- Has the last records of a deleted topic uploaded, which the cluster can no longer confirm. Event loop only.
+# The last leader's node uploads its log at once. The pins of any other replica wait for that node, and are uploaded
+# only if they are still needed then. The unconfirmed records are an unverified range, unless the leader had no in-sync
+# follower: otherwise they may be above the high watermark, or an election may just have discarded them.
+_WAIT_ROUNDS = 2
+"""How many rounds of head write and bucket scan the last leader's node has."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedPins:
+    context: TiererContext
+    poller: ClusterPoller
+    pin_manager: PinManager
+
+    async def accept_final_log(self, part: PartitionId, *, is_replicated: bool) -> None:
+        """Call this for a partition that the broker led until its deletion. Raises DiskFull, OSError."""
+        if is_replicated:
+            await self._record_unverified([item for item in self.pin_manager.stranded.records if item.part == part])
+        await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_final_log, part))
+
+    async def accept_remaining(self, *, waits: bool = True) -> None:
+        """Find the other stranded pins of deleted topics. Raises TierdError, OSError."""
+        candidates = self.pin_manager.stranded.list_leaderless(_WAIT_ROUNDS if waits else 0)
+        deleted = await self.select_deleted({item.part: item.topic for item in candidates})
+        records = [item for item in candidates if item.part in deleted]
+        await self._record_unverified(records)
+        for item in records:
+            await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_partition, item.part))
+
+    async def select_deleted(self, topics: Mapping[PartitionId, str]) -> set[PartitionId]:
+        """Return the partitions whose topic the cluster reports as deleted. Raises the bucket's errors."""
+        if not topics or self.poller.error is not None:
+            return set()
+        try:
+            lookup = await self.poller.run_in_thread(partial(self.poller.cluster.look_up_topics, set(topics.values())))
+        except ClusterUnavailable:
+            return set()  # the poller reports it
+        if lookup.cluster_id != self.pin_manager.log_dirs.cluster_id:
+            return set()  # the archiver of Kafka's metadata reports it
+        bucket, deleted = self.context.bucket, set()
+        for part, topic in topics.items():
+            assigned, _ = await self.context.blocking(partial(read_topic_ids, bucket.store, bucket.keys, topic))
+            if is_deleted(part.topic_id, assigned, lookup):
+                deleted.add(part)
+        return deleted
+
+    async def _record_unverified(self, records: Sequence[StrandedRecords]) -> None:
+        reason = UnverifiedReason.UNKNOWN_END
+        await self.context.unverified.record_all(
+            UnverifiedOffsets(item.topic, item.part, item.start, None, reason) for item in records
+        )
+
+
+# --- Checks with another broker that the watched broker's replicas are in sync, and lead if they seem to.
+# A broker that is cut off from its cluster keeps listing itself as in sync, whether it leads or follows. Event loop
+# only.
+_MAX_DELAY_MS = 10_000
+"""How much longer than the interval of the checks a confirmation is valid."""
+
+
+@dataclass(slots=True)
+class InSyncCheck:
+    poller: ClusterPoller
+    interval_ms: int
+    _confirmed_ms: dict[PartitionId, int] = field(default_factory=dict)
+    """The monotonic time of each confirmation. It stays when the cluster no longer lists the partition."""
+
+    def is_confirmed(self, part: PartitionId) -> bool:
+        confirmed_ms = self._confirmed_ms.get(part)
+        oldest_ms = self.poller.clock.monotonic_ms() - self.interval_ms - _MAX_DELAY_MS
+        return confirmed_ms is not None and confirmed_ms >= oldest_ms
+
+    async def run_once(self) -> None:
+        """Call this after each refresh of the metadata. Calls must not overlap."""
+        poller = self.poller
+        started_ms = poller.clock.monotonic_ms()
+        replicas = list(filter(self._is_replicated, poller.broker.replicas.values()))
+        if not replicas:
+            return
+        placements = await self._fetch_placements({replica.name.topic for replica in replicas})
+        if placements is None:
+            self._confirmed_ms.clear()
+            return
+        times_ms = {part: time_ms for part, time_ms in self._confirmed_ms.items() if self.is_confirmed(part)}
+        joined = []
+        for replica in replicas:
+            placement = placements.get(replica.name.topic, {}).get(replica.id.partition)
+            if placement is None or placement.leader is None:  # a deletion begins by removing either
+                continue
+            is_replaced = poller.broker.leads(replica) and placement.leader != poller.broker.node
+            if is_replaced or poller.broker.node not in placement.in_sync:
+                times_ms.pop(replica.id, None)
+            elif replica.id in times_ms:
+                times_ms[replica.id] = started_ms
+            else:
+                joined.append(replica)
+        self._confirmed_ms = times_ms
+        if joined:
+            existing = await poller.run_in_thread(partial(_list_existing, joined))
+            self._confirmed_ms |= dict.fromkeys(existing, started_ms)
+
+    def _is_replicated(self, replica: Replica) -> bool:
+        placement = self.poller.broker.get_placement(replica)
+        return placement is not None and bool(placement.in_sync - {self.poller.broker.node})
+
+    async def _fetch_placements(self, topics: set[str]) -> Mapping[str, Mapping[int, Placement]] | None:
+        """Return another broker's view, or None. That needs no request if the last metadata came from one."""
+        poller = self.poller
+        if poller.error is not None:
+            return None
+        if poller.cluster.responder not in (None, poller.broker.node):
+            return {name: topic.partitions for name, topic in poller.broker.topics.items()}
+        return await poller.run_in_thread(partial(poller.cluster.fetch_peer_placements, poller.broker.node, topics))
+
+
+def _list_existing(replicas: Iterable[Replica]) -> list[PartitionId]:
+    """Metadata has only names, so it says nothing of a replica whose topic has been replaced. Blocking."""
+    existing = []
+    for replica in replicas:
+        with suppress(CorruptFile, OSError):
+            if replica.is_same_topic():
+                existing.append(replica.id)
+    return existing
+
+
+# --- removed replicas
 _CATALOG_KEY = "final_logs"
 _METADATA_LAG_MS = 5_000
 """How long another broker may still list a deleted topic. If it does after that, the replica was reassigned."""

@@ -13,29 +13,33 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
-from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.reader.inventory.head_summary import HeadSummary
+from tierd.reader.inventory.recovery_time import find_recorded_end_ms
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.displaced_topics import is_displaced
-from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
-from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.metadata.topic_ids import read_topic_ids
-from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
-from tierd.tiering.model.source_rules import EndVerdict, judge_end
-from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted, is_superseded
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.heads import Head, HeadFields, read_head, update_head
+from tierd.remote.format.kafka_snapshots import KafkaTopicSettings, read_kafka_topic_settings
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.topic_files import is_displaced, read_topic, read_topic_ids
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.source_rules import EndVerdict, judge_end
+from tierd.tiering.snapshots.metadata_archiver import list_missed_ends
+from tierd.watch.cluster.cluster_client import TopicLookup, is_deleted, is_superseded
 from tierd.watch.deletion.removed_replicas import FinalLog, RemovedReplicas
 from tierd.watch.leader.leadership import LeadershipManager
-from tierd.watch.model.epoch_comparison import begins_after, find_doubtful, find_last_record, is_continued
-from tierd.watch.model.head_coverage import describe_expired_end, describe_first_head
+from tierd.watch.model.head_coverage import (
+    begins_after,
+    describe_expired_end,
+    describe_first_head,
+    find_doubtful,
+    find_last_record,
+    is_continued,
+)
 from tierd.watch.model.replicas import FirstUpload
 
 log = logging.getLogger(__name__)

@@ -6,30 +6,37 @@ later leader resumes an interrupted copy. Blocking.
 
 import logging
 import os
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count
+from typing import Any
 
-from tierd.archive.catalog.partition_loader import LoadedPartition
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
-from tierd.base.shell_command import format_topic_command
-from tierd.remote.errors import ClaimLost, ObjectArchived
-from tierd.remote.metadata.displaced_topics import displaced_id, displaced_name
-from tierd.remote.metadata.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
-from tierd.remote.metadata.notices import Displacement, Notice, create_notice, list_notices, read_notices
-from tierd.remote.metadata.topic_files import TopicFile, put_topic, read_topic
-from tierd.remote.object_keys import NoticeKey
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.store_factory import Bucket
+from tierd.base.text import format_topic_command
+from tierd.config.topic_settings import MIB
+from tierd.reader.catalog.partition_loader import LoadedPartition
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.reader.catalog.segment_loader import to_head_entry
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import ClaimLost, NotFound, ObjectArchived, TransferCorrupted
+from tierd.remote.format.documents import retry_if_corrupt
+from tierd.remote.format.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
+from tierd.remote.format.notices import Displacement, Notice, create_notice, list_notices, read_notices
+from tierd.remote.format.segment.manifest import replace_topic
+from tierd.remote.format.topic_files import TopicFile, displaced_id, displaced_name, put_topic, read_topic
+from tierd.remote.format.views import EpochStart
+from tierd.remote.object_keys import NoticeKey, ObjectKind, SegmentName
+from tierd.remote.store import PART_BYTES, ObjectInfo
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.erase.topic_objects import TopicObjects
-from tierd.watch.leader.segment_copy import copy_segment
-from tierd.watch.model.head_coverage import is_divergent
-from tierd.watch.model.upload_batches import is_batch_full
+from tierd.watch.model.head_coverage import is_batch_full, is_divergent
 
 log = logging.getLogger(__name__)
 
@@ -335,3 +342,130 @@ def _split_into_batches(rows: Sequence[CatalogSegment]) -> Iterator[list[Catalog
             batch = []
     if batch:
         yield batch
+
+
+# --- Schedules the copying of displaced records, so that a large archive delays no other partition. Event loop only.
+_MAX_AWAITED_SEGMENTS = 64
+_MAX_AWAITED_BYTES = 16 * MIB
+
+
+@dataclass(slots=True)
+class DisplacedCopies:
+    """A takeover waits for a small copy. It is repeated after a large one, which runs in the background."""
+
+    context: TiererContext
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    on_kept: Callable[[], Awaitable[None]] | None = None
+    _running: set[PartitionId] = field(default_factory=set)
+    _finished: dict[PartitionId, Uuid] = field(default_factory=dict)
+    """The last segment of each background copy that has succeeded."""
+    _errors: dict[PartitionId, TierdError] = field(default_factory=dict)
+
+    def is_running(self, part: PartitionId) -> bool:
+        return part in self._running
+
+    async def require_kept(self, records: DisplacedRecords) -> None:
+        """Return if the *records* are kept. Otherwise raise a TierdError that says why the takeover must wait."""
+        part = records.part
+        is_small = len(records.rows) <= _MAX_AWAITED_SEGMENTS and records.size_bytes <= _MAX_AWAITED_BYTES
+        if is_small or self._finished.pop(part, None) == records.last_segment_id:
+            await self.keep(records)
+            return
+        self._running.add(part)
+        self.spawn(self._keep_in_background(records))
+        raise self._errors.pop(part, None) or TierdError(
+            f"a truncation in Kafka displaced offsets {records.start} to {records.stop - 1}; uploads continue once "
+            f"their {records.size_bytes} bytes are copied within the bucket"
+        )
+
+    async def keep(self, records: DisplacedRecords) -> None:
+        """Copy the *records* now. Raises TierdError."""
+        self._check_stop()
+        keeper = DisplacedKeeper(self.context.bucket, self.context.now_ms, self._check_stop)
+        await self.context.blocking(partial(keeper.keep, records), Priority.BULK)
+        if self.on_kept is not None:
+            await self.on_kept()
+
+    async def _keep_in_background(self, records: DisplacedRecords) -> None:
+        try:
+            await self.keep(records)
+        except TierdError as error:
+            self._errors[records.part] = error
+        else:
+            self._finished[records.part] = records.last_segment_id
+        finally:
+            self._running.remove(records.part)
+
+    def _check_stop(self) -> None:
+        if self.context.stopping or self.context.paused is not None:
+            reason = self.context.paused or "tierd is stopping"
+            raise TierdError(f"cannot copy the records that a truncation in Kafka displaced: {reason}")
+
+
+# --- Copies a remote segment to another topic of the same bucket. Blocking.
+# The stored bytes are not decoded, so no encryption key is needed, and damage is preserved instead of ending the copy.
+def copy_segment(bucket: Bucket, segment: RemoteSegment, target: SegmentName, check_stop: Callable[[], None]) -> None:
+    """Copy those of the segment's objects that exist, the manifest last. A repeated call writes the same bytes.
+
+    *check_stop* is called before each part, and may raise. Raises RemoteUnavailable, ObjectArchived, RequestRefused.
+    """
+    for kind, crc in ((ObjectKind.LOG, segment.log_crc), (ObjectKind.INDEXES, segment.indexes_crc)):
+        with suppress(NotFound):
+            source = bucket.store.head(segment.stem + kind)
+            _copy_checked(bucket, source, bucket.keys.segment(target, kind), crc, check_stop)
+    with suppress(NotFound):
+        _copy_manifest(bucket, segment.manifest_key, target)
+
+
+def _copy_checked(
+    bucket: Bucket, source: ObjectInfo, key: str, recorded_crc: int | None, check_stop: Callable[[], None]
+) -> None:
+    """A download with a wrong CRC-32C is repeated. If the result is the same, the stored object is damaged."""
+    crc = _copy_object(bucket, source, key, check_stop)
+    expected = source.crc32c if recorded_crc is None else recorded_crc
+    if expected in (None, crc):
+        return
+    repeated = _copy_object(bucket, source, key, check_stop)
+    if repeated == crc:
+        log.error("a damaged object was copied as it is", extra={"key": source.key, "copy": key})
+    elif repeated != expected:
+        raise TransferCorrupted(f"{source.key}: two downloads differ from each other and from the recorded CRC-32C")
+
+
+def _copy_object(bucket: Bucket, source: ObjectInfo, key: str, check_stop: Callable[[], None]) -> int:
+    """Return the CRC-32C of the copied bytes."""
+    store = bucket.store
+    check_stop()
+    with bucket.transfers.memory.reserve(min(source.size, PART_BYTES)):
+        if source.size <= PART_BYTES:
+            data = store.get(source.key, 0, source.size) if source.size else b""
+            crc = crc32c(data)
+            store.put(key, data, crc32c=crc, metadata=source.metadata)
+            return crc
+        crc = 0
+        upload = store.begin_upload(key, source.metadata)
+        try:
+            for number, start in enumerate(range(0, source.size, PART_BYTES), 1):
+                check_stop()
+                data = store.get(source.key, start, min(start + PART_BYTES, source.size))
+                crc = crc32c(data, crc)
+                upload.put_part(number, data, crc32c=crc32c(data))
+            upload.complete()
+        except Exception:
+            with suppress(RemoteUnavailable):
+                upload.abort()
+            raise
+        return crc
+
+
+def _copy_manifest(bucket: Bucket, source_key: str, target: SegmentName) -> None:
+    def read() -> tuple[ObjectInfo, bytes]:
+        info, raw = bucket.store.get_with_info(source_key)
+        return info, replace_topic(raw, source_key, target.topic, target.topic_id)
+
+    try:
+        info, raw = retry_if_corrupt(read)
+    except CorruptFile as error:
+        log.error("a damaged manifest was copied as it is: %s", error)
+        info, raw = bucket.store.get_with_info(source_key)
+    bucket.store.put(bucket.keys.segment(target, ObjectKind.MANIFEST), raw, crc32c=crc32c(raw), metadata=info.metadata)

@@ -21,27 +21,62 @@ from tierd.config.topic_names import is_repartition_topic
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.remote.format.heads import ALL_OFFSETS
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
-from tierd.tiering.upload.log_boundaries import open_log
-from tierd.tiering.upload.segment_slice import ConfirmedPrefix, SegmentSlice
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory
+from tierd.tiering.upload.batch_validator import open_log
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, KafkaLog, KafkaLogView, SegmentSlice
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.watch.leader.leader_takeover import DivergedSegment
-from tierd.watch.leader.repair_slices import RepairSlices
 from tierd.watch.leader.upload_checks import UploadChecks
-from tierd.watch.model.erased_records import ErasedRecords
+from tierd.watch.model.head_coverage import ErasedRecords
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, PinnedTail, Replica
-from tierd.watch.pins.diverged_segments import download_valid_prefix
 from tierd.watch.pins.pin_store import PinStore
+from tierd.watch.pins.pinned_epochs import download_valid_prefix
 
 log = logging.getLogger(__name__)
 
 
+# --- Slices pins so that they can replace damaged remote segments that have only a part of their offsets.
+@dataclass(slots=True)
+class RepairSlices:
+    """The slices of one partition. Event loop only; calls must not overlap."""
+
+    _slices: dict[tuple[SegmentView, Span], SegmentView | None] = field(default_factory=dict)
+
+    async def insert(self, pinned: PinnedSegments, lost: Sequence[Span], archived_to: int) -> PinnedSegments:
+        """Return *pinned* with slices in place of the archived segments that contain *lost* ones. Raises OSError."""
+        if not lost:
+            self._slices.clear()
+            return pinned
+        segments: list[SegmentView] = []
+        for segment in pinned.closed:
+            is_archived = segment.next_base <= archived_to and segment.base not in pinned.unconfirmed
+            spans = [span for span in lost if is_archived and _is_proper_part(span, segment)]
+            slices = [await self._slice(pinned, segment, span) for span in spans]
+            segments += [*filter(None, slices)] or [segment]
+        return replace(pinned, closed=tuple(segments))
+
+    async def _slice(self, pinned: PinnedSegments, segment: SegmentView, span: Span) -> SegmentView | None:
+        if (segment, span) not in self._slices:
+            slicer = SegmentSlicer(pinned.directory, segment)
+            try:
+                self._slices[segment, span] = await asyncio.to_thread(slicer.slice, *span)
+            except CorruptFile as error:
+                log.error("cannot replace a damaged remote segment from its pin: %s", error)
+                self._slices[segment, span] = None
+        return self._slices[segment, span]
+
+
+def _is_proper_part(span: Span, segment: SegmentView) -> bool:
+    is_inside = segment.base <= span[0] and span[1] <= segment.next_base
+    return is_inside and span != (segment.base, segment.next_base)
+
+
+# --- due uploads
 def segment_spanning(segments: Sequence[SegmentView], offset: int) -> SegmentView | None:
     """Return the segment that has records on both sides of *offset*."""
     return next((segment for segment in segments if segment.base < offset < segment.next_base), None)

@@ -12,45 +12,84 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import TierdError
-from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import Span, intersect, uncovered
+from tierd.base.retry import GracePeriods
 from tierd.config.state_files import CUTS
 from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.remote_segment import TopicState
+from tierd.reader.catalog.schema import CopyState
+from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.heads import Head
-from tierd.remote.metadata.node_reports import read_recovery_points
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.status.failures import is_unavailability
+from tierd.remote.format.failures import is_unavailability
+from tierd.remote.format.heads import Head
+from tierd.remote.format.node_reports import read_recovery_points
+from tierd.remote.format.views import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.topic_ids.fingerprints import FingerprintReader
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory
+from tierd.tiering.topic_ids import FingerprintReader
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.archive_scope import ArchiveScope
-from tierd.watch.leader.displaced_copies import DisplacedCopies
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.leader.displaced_records import DisplacedCopies
 from tierd.watch.leader.due_uploads import UploadViewBuilder, uploadable_prefix
-from tierd.watch.leader.leader_ownership import LeaderOwnership, Term, head_version
-from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
-from tierd.watch.leader.released_partitions import ReleasedPartitions
+from tierd.watch.leader.leader_takeover import LeaderOwnership, LeaderTakeover, TakeoverResult, Term, head_version
 from tierd.watch.leader.upload_checks import UploadChecks
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.erased_records import ErasedRecords
-from tierd.watch.model.head_coverage import with_begun_at
-from tierd.watch.model.replicas import EndOffsets, Replica
+from tierd.watch.model.head_coverage import ErasedRecords, with_begun_at
+from tierd.watch.model.replicas import EndOffsets, Replica, Subscription
 from tierd.watch.pins.pin_store import PinStore
 
 log = logging.getLogger(__name__)
 
+
+# --- Removes the partitions that the broker no longer leads from the catalog.
+# A broker that shuts down gives up all of its partitions at once, and deleting the rows of three years takes a tenth of
+# a second for each. The event loop therefore removes only what other jobs would act on, and a thread deletes the rest.
+class ReleasedPartitions:
+    """The released partitions that still have rows. Event loop only.
+
+    Rows that remain after an error are deleted by the partition's next takeover, or by a restart.
+    """
+
+    def __init__(self, catalog: Catalog, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+        self._catalog = catalog
+        self._spawn = spawn
+        self._waiting: dict[PartitionId, None] = {}
+        self._is_running = False
+        self._discarding = asyncio.Lock()
+
+    def add(self, part: PartitionId) -> None:
+        """Raises DiskFull."""
+        self._catalog.abandon_partition(part)
+        self._waiting[part] = None
+        if not self._is_running:
+            self._is_running = True
+            self._spawn(self._discard_all())
+
+    async def withdraw(self, part: PartitionId) -> None:
+        """Leave the partition's rows to a takeover. Nothing deletes them once this has returned."""
+        self._waiting.pop(part, None)
+        async with self._discarding:
+            pass
+
+    async def _discard_all(self) -> None:
+        try:
+            while self._waiting:
+                async with self._discarding:
+                    if self._waiting:
+                        await asyncio.to_thread(self._catalog.discard_segments, self._waiting.popitem()[0])
+        finally:
+            self._is_running = False
+
+
+# --- leadership
 _MIN_SHARED_PROBE = 3
 _PARTITIONS_PER_PROBE = 20
 """Listing a topic's heads pays off if at least one in this many of its partitions seems to have none."""

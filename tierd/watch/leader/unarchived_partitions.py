@@ -9,17 +9,16 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
-from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.status.failures import Failure, Operation, is_unavailability
+from tierd.base.retry import GRACE_MS
+from tierd.remote.format.failures import Failure, Operation, is_unavailability
+from tierd.remote.format.heads import ALL_OFFSETS
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
 from tierd.watch.leader.leadership import LeadershipManager
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.replicas import Replica
+from tierd.watch.model.replicas import Replica, Subscription
 from tierd.watch.pins.pin_manager import PinManager
 
 

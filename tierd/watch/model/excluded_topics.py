@@ -1,14 +1,15 @@
 """Topics that are not archived by design or by configuration. This is information, not an archiving failure."""
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
+from functools import cache
 
 from tierd.base.text import printable
-from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
+from tierd.config.source_cluster import is_archived_by_name
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, TopicDefaults
 from tierd.config.topic_settings import TopicSettings
-from tierd.config.watch import is_archived_by_name
 
 log = logging.getLogger(__name__)
 
@@ -85,3 +86,18 @@ class ExclusionLog:
         before, self._logged = self._logged, frozenset(topics)
         for line in summarize_exclusions(sorted(self._logged - before, key=lambda excluded: excluded.topic)):
             log.info("%s", line)
+
+
+# --- Looks up tierd's own `remote.storage.enable` for a topic. No I/O. Thread-safe.
+@dataclass(slots=True)
+class TieredTopics:
+    """Resolving a topic's settings is too slow for each change of a partition, so results last until a reload."""
+
+    get_defaults: Callable[[], TopicDefaults]
+    _cached: tuple[object, Callable[[str], bool]] = (None, bool)
+
+    def is_tiered(self, topic: str) -> bool:
+        defaults = self.get_defaults()
+        if self._cached[0] is not defaults:
+            self._cached = defaults, cache(lambda name: defaults.resolve_watched(name).remote_storage_enable)
+        return self._cached[1](topic)

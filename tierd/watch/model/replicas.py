@@ -1,9 +1,13 @@
 """Value types for watch mode: local replicas, segments kept for upload (pinned), end offsets and cluster metadata."""
 
+import asyncio
 import hashlib
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
@@ -12,10 +16,9 @@ from tierd.base.ids import ID_BYTES, NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.file_names import PARTITION_METADATA, Mark
 from tierd.storage.format.metadata_files import parse_partition_metadata
-from tierd.storage.fs.directory_identity import DirectoryIdentity, identify_directory
+from tierd.storage.fs.directory_lock import DirectoryIdentity, identify_directory
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix
-from tierd.watch.model.small_files import read_small_file
 
 _PROCESS_SALT = os.urandom(ID_BYTES)
 
@@ -196,3 +199,162 @@ class FirstUpload(NamedTuple):
     name: TopicPartition
     part: PartitionId
     start: int
+
+
+# --- Reads small files with few system calls, because each call passes the GIL to another thread.
+_READ_BYTES = 16_384
+
+
+def read_small_file(path: Path) -> bytes:
+    """Like `Path.read_bytes`, with four system calls instead of nine. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return b"".join(iter(lambda: os.read(fd, _READ_BYTES), b""))
+    except OSError as error:
+        error.filename = str(path)
+        raise
+    finally:
+        os.close(fd)
+
+
+# --- How much of the log directories and the cluster one pass (round) of watch mode examines. Event loop only.
+class Depth(IntEnum):
+    """How much a round examines. Each depth includes the work of the lower ones."""
+
+    ROLLED = 1
+    """Pin, confirm and upload the segments of the directories that have changed. These rounds can be frequent."""
+    RETRY = 2
+    """Also repeat failed steps, resolve topic ids, enforce the pin limits and fill gaps."""
+    ENDS = 3
+    """Also poll the end offsets of all replicas that have been written to, and release pins."""
+    ALL = 4
+    """Also scan all directories and refresh the cluster's metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    depth: Depth
+    directories: Collection[str] = ()
+    """The partition directories in which files were created."""
+
+
+FULL_ROUND = Round(Depth.ALL)
+
+
+class Wakeup:
+    """Wakes one stage. Requests that arrive while it is busy are combined into the deepest one."""
+
+    def __init__(self) -> None:
+        self._depth: Depth | None = None
+        self._event = asyncio.Event()
+
+    def set(self, depth: Depth = Depth.ALL) -> None:
+        self._depth = max(depth, self._depth or depth)
+        self._event.set()
+
+    async def wait(self, timeout_s: float | None = None) -> Depth:
+        """Return the requested depth, or the lowest one after *timeout_s*."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._event.wait()
+        depth, self._depth = self._depth or Depth.ROLLED, None
+        self._event.clear()
+        return depth
+
+
+# --- Records which partitions have changed, so that each stage of watch mode examines only those. Thread-safe.
+class Subscription:
+    """The partitions that have changed since one consumer last processed them."""
+
+    def __init__(self) -> None:
+        self._parts: set[PartitionId] = set()
+        self._lock = threading.Lock()
+
+    def add(self, parts: Collection[PartitionId]) -> None:
+        with self._lock:
+            self._parts.update(parts)
+
+    @contextmanager
+    def take(self) -> Iterator[set[PartitionId]]:
+        """Yield and remove the changed partitions. They are put back if the block raises."""
+        with self._lock:
+            parts, self._parts = self._parts, set()
+        try:
+            yield parts
+        except BaseException:
+            self.add(parts)
+            raise
+
+
+class ChangeFeed:
+    """Announces changes of a partition's replica, pins, placement, end offsets, ownership or remote state.
+
+    A component must call `mark` after it changes any of these.
+    """
+
+    def __init__(self) -> None:
+        self._subscriptions: list[Subscription] = []
+
+    def subscribe(self) -> Subscription:
+        self._subscriptions.append(subscription := Subscription())
+        return subscription
+
+    def mark(self, *parts: PartitionId) -> None:
+        changed = set(parts)
+        for subscription in self._subscriptions:
+            subscription.add(changed)
+
+
+# --- The disk space forecast for pins: the hard links or open descriptors that keep Kafka's segments until uploaded.
+DISK = "disk"
+"""The value of `PinSpace.limit` if no setting drops pins before the file system is full."""
+_WARNING_MS = 6 * 3_600_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PinSpace:
+    """The forecast for one file system. Field names are JSON keys."""
+
+    directory: str
+    """The first log directory on the file system."""
+    free_bytes: int
+    sole_copy_bytes: int
+    """The size of the segments that Kafka has deleted and that only pins keep on the file system."""
+    limit: str
+    """What the pins reach first: DISK, or the name of the setting that drops them."""
+    left_bytes: int
+    """The space until that limit."""
+    time_left_ms: int | None
+    """The time until that limit. None if the pins are not growing."""
+    is_half_used: bool
+    """Whether pins have used at least half of the space that they had."""
+
+    @property
+    def is_low(self) -> bool:
+        return self.is_half_used or (self.time_left_ms is not None and self.time_left_ms < _WARNING_MS)
+
+    @property
+    def detail(self) -> str | None:
+        """A line for the operator, or None if there is nothing to report."""
+        if self.time_left_ms is None and not self.is_half_used:
+            return None
+        outcome = "fill Kafka's disk" if self.limit == DISK else f"reach {self.limit}, which drops records,"
+        if self.time_left_ms is None:
+            forecast = f"pins will {outcome} if they double in size"
+        elif self.sole_copy_bytes:
+            forecast = f"pins will {outcome} in about {_format_duration(self.time_left_ms)}"
+        else:
+            forecast = f"pins will {outcome} in {_format_duration(self.time_left_ms)} at the earliest"
+        held = f"{self.sole_copy_bytes} bytes of segments that Kafka has deleted, {self.left_bytes} bytes left"
+        return f"{self.directory}: {forecast} ({held}); let uploads catch up, or add disk space"
+
+    def row(self) -> dict[str, object]:
+        values = {key: value for key, value in asdict(self).items() if key != "is_half_used"}
+        return values | {"low": self.is_low, "detail": self.detail}
+
+
+def _format_duration(duration_ms: int) -> str:
+    minutes = max(1, duration_ms // 60_000)
+    if minutes < 120:
+        return f"{minutes} min"
+    return f"{minutes // 60} h" if minutes < 48 * 60 else f"{minutes // (24 * 60)} days"

@@ -9,18 +9,17 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, merge_spans
-from tierd.remote.metadata.displaced_topics import reused_ids
-from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
-from tierd.remote.segment.epoch_start import EpochStart
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.inventory.head_summary import HeadSummary
+from tierd.remote.format.heads import ALL_OFFSETS, HeadFields
+from tierd.remote.format.topic_files import reused_ids
+from tierd.remote.format.views import EpochStart
 from tierd.storage.format.file_names import log_file
-from tierd.tiering.upload.log_boundaries import open_log
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.epoch_comparison import merge_epochs
-from tierd.watch.model.erased_records import ErasedRecords, ReusedRange
+from tierd.tiering.upload.batch_validator import open_log
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.model.head_coverage import ErasedRecords, ReusedRange, merge_epochs
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.pin_store import PinStore
 

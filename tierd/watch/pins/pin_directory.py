@@ -12,9 +12,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Protocol
 
-from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
-from tierd.base.files import is_directory, path_exists
+from tierd.base.files import Disk, is_directory, path_exists, write_atomically
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix

@@ -2,40 +2,123 @@
 
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 
-from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.base.errors import CorruptFile, DiskFull
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused, TierdError
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, subtract, uncovered
 from tierd.base.text import counted
-from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.segment.epoch_start import EpochStart
-from tierd.remote.status.failures import Failure, Operation
-from tierd.tiering.core.context import TiererContext
+from tierd.reader.inventory.head_summary import HeadSummary
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.heads import ALL_OFFSETS
+from tierd.remote.format.topic_files import is_displaced
+from tierd.remote.format.views import EpochStart
+from tierd.storage.format import file_names
+from tierd.storage.format.metadata_files import parse_meta_properties
+from tierd.storage.fs.directory_lock import DirectoryLock
+from tierd.storage.fs.posix_disk import make_directory
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.log_dirs.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
-from tierd.watch.model.change_feed import Subscription
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
 from tierd.watch.model.head_coverage import divergence_start, find_skipped, has_other_record
-from tierd.watch.model.replicas import EndOffsets, Replica
-from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
-from tierd.watch.pins.discarded_pins import discarded_id, find_archived_copies
+from tierd.watch.model.replicas import FULL_ROUND, Depth, EndOffsets, Replica, Round, Subscription
 from tierd.watch.pins.erased_pins import ErasedPins
-from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
+from tierd.watch.pins.pin_directory import DescriptorHolder, HardLinkHolder, check_hard_links
 from tierd.watch.pins.pin_store import PinStore, SoleCopy
-from tierd.watch.pins.pinned_epochs import has_other_batch, restore_trimmed_epochs
-from tierd.watch.pins.release_check import PinReleaseCheck
-from tierd.watch.pins.stranded_pins import StrandedPins
-from tierd.watch.pins.truncated_tails import TruncatedTails
-from tierd.watch.pins.unconnected_pins import UnconnectedPins
-from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
+from tierd.watch.pins.pinned_epochs import discarded_id, find_archived_copies, has_other_batch, restore_trimmed_epochs
+from tierd.watch.pins.release_check import DroppedPins, PinReleaseCheck, enforce_limits
+from tierd.watch.pins.stranded_pins import StrandedPins, TruncatedTails, UnconnectedPins
 
 log = logging.getLogger(__name__)
+
+
+# --- Tracks which of the broker's log directories are usable, as disks fail, return or are replaced. Blocking.
+class WatchedLogDirs:
+    """Tracks which of the Kafka broker's log directories are usable, as disks fail, return or are replaced.
+
+    `pins.pin_dirs` lists the usable directories. Call `refresh` before each scan.
+    """
+
+    def __init__(self, pin_dirs: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
+        """*pin_dirs* maps each log directory to its pin directory.
+
+        Raises StartRefused if a directory belongs to another broker, does not allow hard links or is watched by another
+        tierd, and TierdError if none is readable yet. Also raises DiskFull.
+        """
+        self._pin_dirs, self._node_id, self.by_links = pin_dirs, node_id, by_links
+        self._locks: dict[Path, DirectoryLock] = {}
+        self.pins = PinStore(disk, HardLinkHolder(disk) if by_links else DescriptorHolder(disk))
+        self.cluster_id = ""
+        """Empty if `meta.properties` has none, as before Kafka 2.4."""
+        self.unusable: Mapping[Path, str] = {}
+        """The error message for each unusable directory."""
+        self._open_all(tolerated=(OSError, CorruptFile))
+        if not self._locks:
+            raise TierdError("; ".join(self.unusable.values()))
+
+    def refresh(self) -> bool:
+        """Forget the pins on lost disks and open directories that have become usable. Return whether any was opened."""
+        for log_dir, lock in list(self._locks.items()):
+            if not lock.is_in_place:
+                log.error("a pin directory has disappeared", extra={"pin_dir": str(self._pin_dirs[log_dir])})
+                self._locks.pop(log_dir).release()
+                self.pins.abandon(log_dir)
+        before = len(self._locks)
+        self._open_all(tolerated=(OSError, CorruptFile, DiskFull, StartRefused))
+        return len(self._locks) > before
+
+    def _open_all(self, tolerated: tuple[type[Exception], ...]) -> None:
+        unusable = {}
+        for log_dir in (path for path in self._pin_dirs if path not in self._locks):
+            try:
+                self._open(log_dir)
+            except tolerated as error:
+                unusable[log_dir] = f"cannot use log directory {log_dir}; skipping it until it is usable: {error}"
+                if log_dir not in self.unusable:
+                    log.error("%s", unusable[log_dir])
+        self.unusable = unusable
+
+    def _open(self, log_dir: Path) -> None:
+        self.cluster_id = read_cluster_id(log_dir, self._node_id, self.cluster_id)
+        pin_dir, disk = self._pin_dirs[log_dir], self.pins.disk
+        if self.by_links and (problem := check_hard_links(disk, log_dir, pin_dir)) is not None:
+            raise StartRefused(problem)
+        make_directory(disk, pin_dir)
+        lock = DirectoryLock(pin_dir)
+        try:
+            self.pins.load(log_dir, pin_dir)
+        except BaseException:
+            lock.release()
+            self.pins.abandon(log_dir)
+            raise
+        self._locks[log_dir] = lock
+        method = "using hard links" if self.by_links else "using open descriptors"
+        log.info("pins: %s", method, extra={"log_dir": str(log_dir), "pin_dir": str(pin_dir)})
+
+
+def read_cluster_id(log_dir: Path, node_id: int, cluster_id: str) -> str:
+    """Return the cluster id of *log_dir*, or *cluster_id* if it has none. An empty *cluster_id* matches any.
+
+    Raises StartRefused if the directory belongs to another node or cluster, CorruptFile, or OSError.
+    """
+    path = log_dir / file_names.META_PROPERTIES
+    meta = parse_meta_properties(path.read_bytes(), str(path))
+    if meta.node_id not in (None, node_id):
+        raise StartRefused(f"{path} belongs to node {meta.node_id}, but --node-id is {node_id}")
+    if meta.cluster_id is not None and cluster_id not in ("", meta.cluster_id):
+        raise StartRefused(f"{path} belongs to cluster {meta.cluster_id}, other directories to {cluster_id}")
+    return meta.cluster_id or cluster_id
+
+
+# --- pin manager
 _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
@@ -542,3 +625,32 @@ def _make_failure(reason: str, name: TopicPartition | None) -> Failure:
     if name is None:
         return Failure(operation=Operation.ARCHIVE, error=reason)
     return Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)
+
+
+# --- Downloads the pages of the heads that pinning may read, because pinning must not wait for the bucket. Blocking.
+# Pinning compares a head's entries with Kafka's files and with the pins. The older pages are downloaded on first use.
+def download_compared_pages(manager: PinManager, heads: Iterable[HeadSummary]) -> None:
+    """Call this before pinning can see the *heads*. Thread-safe. Raises CorruptFile and RemoteUnavailable."""
+    starts = _find_local_starts(manager)
+    pages = [
+        page
+        for head in heads
+        for page in head.list_undownloaded(
+            0 if is_displaced(head.topic, head.topic_id) else starts[TopicPartition(head.topic, head.partition)]
+        )
+    ]
+    manager.context.bucket.transfers.map(lambda page: page.download(), pages)
+
+
+def _find_local_starts(manager: PinManager) -> defaultdict[TopicPartition, int]:
+    """Return the lowest offset that pinning compares, by name: discarded pins and new topics have other ids."""
+    if not manager.scanned_ms:
+        return defaultdict(int)
+    pins, starts = manager.pins, defaultdict[TopicPartition, int](lambda: ALL_OFFSETS)
+    found = [(replica.name, min((*replica.expired, *replica.bases))) for replica in manager.broker.replicas.values()]
+    found += pins.list_first_bases()
+    # The leader epochs that are kept with stranded pins may reach further back than their records.
+    found += [(name, 0) for stranded in pins.stranded() if (name := pins.name_of(stranded.part))]
+    for name, offset in found:
+        starts[name] = min(starts[name], offset)
+    return starts

@@ -17,34 +17,24 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 
-from tierd.base.disk import Disk, write_atomically
-from tierd.base.files import path_exists
+from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
-from tierd.remote.segment.epoch_start import EpochStart
+from tierd.remote.format.views import EpochStart
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.epoch_comparison import LastRecord
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.model.head_coverage import LastRecord
 from tierd.watch.model.replicas import (
     EndOffsets,
     PinnedSegments,
     PinnedTail,
     Replica,
 )
-from tierd.watch.pins.active_pin import (
-    ActivePin,
-    keep_valid_prefixes,
-    read_confirmed_range,
-    read_prefixes,
-    write_prefixes,
-)
-from tierd.watch.pins.discarded_pins import discarded_id
-from tierd.watch.pins.diverged_segments import truncate_pinned_segment
-from tierd.watch.pins.first_start_offsets import FirstStartOffsets
 from tierd.watch.pins.pin_directory import (
+    FIRST_START,
     PinHolder,
     list_partition_folders,
     list_topic_folders,
@@ -57,18 +47,84 @@ from tierd.watch.pins.pin_directory import (
     write_origin,
     write_stable,
 )
-from tierd.watch.pins.pin_turns import PinTurns
-from tierd.watch.pins.pinned_epochs import read_batch_end, read_batch_epochs, read_history, restore_trimmed_epochs
+from tierd.watch.pins.pinned_epochs import (
+    discarded_id,
+    read_batch_end,
+    read_batch_epochs,
+    read_history,
+    restore_trimmed_epochs,
+    truncate_pinned_segment,
+)
 from tierd.watch.pins.replica_pinner import (
+    ActivePin,
     Pin,
+    PinTurns,
     ReplicaPinner,
     close_pin,
     find_contiguous_start,
+    keep_valid_prefixes,
     load_pins,
+    read_confirmed_range,
+    read_prefixes,
     remeasure_truncated,
+    write_prefixes,
 )
 
 
+# --- Remembers which records Kafka had already deleted when this instance first saw a partition. Blocking.
+# Their files may still exist, and are pinned like any others, but the archive does not start below them.
+@dataclass(slots=True)
+class FirstStartOffsets:
+    """The log start offset of each partition when it was first seen. Thread-safe for different partitions.
+
+    The files show it at once, because Kafka trims the leader epochs when it deletes records. It counts only as far as
+    the cluster confirms it, because a lost checkpoint file looks the same.
+    """
+
+    _seen: dict[PartitionId, int] = field(default_factory=dict)
+    _confirmed: dict[PartitionId, int] = field(default_factory=dict)
+
+    def of(self, part: PartitionId) -> int:
+        """Return the confirmed offset. It is 0 if that is unknown, or if no deleted record was left."""
+        return self._confirmed.get(part, 0)
+
+    def observe(self, replica: Replica, ends: EndOffsets | None) -> int:
+        """Call this before the replica's first pin, and with each response of its leader. Return `of`."""
+        part = replica.id
+        if part not in self._seen:
+            start = max([replica.bases[0], *(entry.start for entry in read_epochs(replica.directory)[:1])])
+            self._seen.setdefault(part, start if start > (replica.expired or replica.bases)[0] else 0)
+        return self.of(part) if ends is None else self.confirm(part, ends)
+
+    def confirm(self, part: PartitionId, ends: EndOffsets) -> int:
+        """Like `observe`, without I/O."""
+        if (confirmed := min(self._seen.get(part, 0), ends.log_start)) > self.of(part):
+            self._confirmed[part] = confirmed
+        return self.of(part)
+
+    def load(self, part: PartitionId, folder: Path) -> None:
+        """Load the offset that applies to the pins in *folder*. Without a valid one, all of them count."""
+        text = (folder / FIRST_START).read_bytes()[:20].strip() if path_exists(folder / FIRST_START) else b""
+        self._seen[part] = int(text) if text.isdigit() else 0
+
+    def save(self, disk: Disk, part: PartitionId, folder: Path) -> None:
+        """Keep the offset with the pins in *folder*. Raises DiskFull, OSError."""
+        if (start := self._seen.get(part)) and not path_exists(folder / FIRST_START):
+            write_atomically(disk, folder / FIRST_START, f"{start}\n".encode())
+
+    def transfer(self, old: PartitionId, new: PartitionId) -> None:
+        """Follow the pins to another topic id. The lower offset applies, so that no pinned record is skipped."""
+        start = self._seen.get(old, 0)
+        self._seen[new] = min(start, self._seen.get(new, start))
+        self._confirmed.pop(new, None)
+        self.forget(old)
+
+    def forget(self, part: PartitionId) -> None:
+        self._seen.pop(part, None)
+        self._confirmed.pop(part, None)
+
+
+# --- pin store
 @dataclass(frozen=True, slots=True)
 class SoleCopy:
     """A pinned segment that Kafka has deleted, so that the pin is the only local copy."""

@@ -1,21 +1,33 @@
 """Reads leader epochs from the batches of segments, which outlast Kafka's leader epoch checkpoint. Blocking."""
 
-from collections.abc import Iterable, Iterator, Sequence
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.base.offset_ranges import merge_spans
-from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.segment.epoch_start import EpochStart
+from tierd.base.files import Disk, path_exists
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans
+from tierd.reader.catalog.overlap_resolution import epoch_at
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.inventory.head_summary import HeadSummary
+from tierd.reader.segment_download import fetch_segment
+from tierd.reader.segments.prefix import prefix_below, whole_segment
+from tierd.remote.format.heads import ALL_OFFSETS
+from tierd.remote.format.topic_files import displaced_id, hash_id
+from tierd.remote.format.views import EpochStart
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
-from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix
+from tierd.storage.format.indexes import encode_txn_index
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.log_boundaries import LogFile, open_log
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.epoch_comparison import LastRecord, begins_after, merge_epochs
-from tierd.watch.model.head_coverage import has_other_record, is_divergent
+from tierd.tiering.upload.batch_validator import LogFile, open_log
+from tierd.tiering.upload.segment_rewrite import strip_markerless
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
+from tierd.watch.kafka_checkpoints import read_epochs
+from tierd.watch.model.head_coverage import LastRecord, begins_after, has_other_record, is_divergent, merge_epochs
 from tierd.watch.model.replicas import PinnedSegments, Replica
+from tierd.watch.pins.pin_directory import copy_bytes
 
 
 def select_contiguous(segments: Sequence[SegmentView], offset: int) -> list[SegmentView]:
@@ -115,3 +127,116 @@ def restore_trimmed_epochs(checkpoint: Sequence[EpochStart], pinned: PinnedSegme
     epochs = (entry for segment in run for entry in _read_segment(pinned.directory, segment))
     trimmed = (entry for entry in epochs if entry.start < start and entry.epoch <= checkpoint[0].epoch)
     return merge_epochs([*trimmed, *checkpoint])
+
+
+# --- Writes the valid prefix of a segment whose later records an unclean election discarded. Blocking.
+# The files are written to a scratch directory and are rebuilt after a crash.
+def truncate_pinned_segment(
+    disk: Disk, folder: Path, segment: SegmentView, stop: int, *, source: Path | None = None
+) -> None:
+    """Durably replace *segment* in *folder* with its part before offset *stop*, read from there or from *source*.
+
+    Files are replaced, never modified, because they may be linked to Kafka's. The log is replaced last, so the
+    operation can be repeated after a crash. Raises CorruptFile, DiskFull, OSError.
+    """
+    scratch = folder.with_name(f"{folder.name}{file_names.TMP}")
+    try:
+        _copy_prefix(disk, source or folder, scratch, segment, stop)
+        disk.set_mtime(scratch / file_names.log_file(segment.base), segment.append_ms)
+        files = (file_names.index_file, file_names.time_index_file, file_names.txn_index_file, file_names.log_file)
+        for name in (file_names.snapshot_file(stop), *(file(segment.base) for file in files)):
+            if path_exists(scratch / name):
+                disk.fsync_file(scratch / name)
+                disk.replace(scratch / name, folder / name)
+            elif path_exists(folder / name):
+                disk.unlink(folder / name)
+            disk.fsync_dir(folder)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def download_valid_prefix(
+    bucket: Bucket,
+    disk: Disk,
+    source: Path,
+    folder: Path,
+    diverged: RemoteSegment,
+    stop: int,
+    before: RemoteSegment | None,
+) -> SegmentView:
+    """Download the records of *diverged* before offset *stop*, as a segment in *folder*.
+
+    *source* has the leader epoch checkpoint. *before* is the preceding segment, if any. Raises NotFound, CorruptFile,
+    KeyMissing, RemoteUnavailable, DiskFull, OSError.
+    """
+    _recreate(folder)
+    prefix = prefix_below(bucket, diverged, stop)
+    prefixes = [prefix] if before is None else [whole_segment(before), prefix]
+    fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
+    strip_markerless(disk, folder / file_names.txn_index_file(diverged.base))
+    if path_exists(source / LEADER_EPOCH_CHECKPOINT):
+        disk.write_new(folder / LEADER_EPOCH_CHECKPOINT, (source / LEADER_EPOCH_CHECKPOINT).read_bytes())
+    return SegmentView(
+        base=diverged.base,
+        next_base=stop,
+        size_bytes=prefix.size_bytes,
+        largest_timestamp_ms=diverged.largest_timestamp_ms,
+        append_ms=diverged.append_ms,
+    )
+
+
+def _recreate(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(0o700, parents=True)
+
+
+def _copy_prefix(disk: Disk, source: Path, folder: Path, segment: SegmentView, stop: int) -> None:
+    """Write the part of *segment* before offset *stop* to *folder*. The uploader builds the offset and time indexes."""
+    _recreate(folder)
+    prefix = SegmentSlicer(source, segment).slice(segment.base, stop)
+    with open_log(source, segment.base) as file:
+        copy_bytes(disk, file.fd, 0, prefix.size_bytes, folder / file_names.log_file(segment.base))
+    disk.write_new(folder / file_names.snapshot_file(stop), prefix.snapshot)
+    if prefix.aborted:  # Kafka writes no empty transaction index
+        disk.write_new(folder / file_names.txn_index_file(segment.base), encode_txn_index(list(prefix.aborted)))
+
+
+# --- The id under which the pins that an election discarded are kept, and the archived topics that have their records.
+# A node can stop between an upload and the release of the pins. It then strands records that the archive has too.
+def discarded_id(origin: PartitionId, last: tuple[int, int]) -> PartitionId:
+    """Return the partition id under which discarded pins are kept.
+
+    *last* is the offset and leader epoch of the last discarded record, which identify the history before it.
+    """
+    offset, epoch = last
+    return PartitionId(hash_id(origin.topic_id.raw + f"discarded {offset} {epoch}".encode()), origin.partition)
+
+
+def find_archived_copies(
+    origin: PartitionId,
+    last: tuple[int, int],
+    spans: Sequence[Span],
+    leader_epoch: int,
+    durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]],
+) -> dict[PartitionId, Span]:
+    """Return the partitions that together have all *spans* of the history that ends with the record *last*. Blocking.
+
+    A displaced topic has its end, or *origin* if a further election has brought that history back. The segments before
+    the truncation stay in *origin*, whose current epoch is *leader_epoch*. Each partition comes with its offsets.
+    """
+    offset, epoch = last
+    displaced_ids = (displaced_id(origin.topic_id, later, 0) for later in range(epoch + 1, leader_epoch + 1))
+    for topic_id in (*displaced_ids, origin.topic_id):
+        part = PartitionId(topic_id, origin.partition)
+        head, durable = durable_ranges(part)
+        if head is None:
+            continue
+        if not any(epoch_at(entry.epochs, offset) == epoch for entry in head.read_between(offset, offset + 1)):
+            continue
+        if all(covers(durable, *span) for span in spans):
+            return {part: (0, ALL_OFFSETS)}
+        split = head.begun_at or 0
+        in_both = [*intersect(durable_ranges(origin)[1], 0, split), *durable]
+        if all(covers(in_both, *span) for span in spans):
+            return {origin: (0, split), part: (split, ALL_OFFSETS)}
+    return {}

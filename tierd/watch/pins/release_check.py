@@ -6,22 +6,25 @@ because releasing its pin then deletes nothing.
 
 import asyncio
 import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import rows_from_head
-from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.archive.listing.known_segments import list_pages
-from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.heads import HEAD
-from tierd.remote.status.failures import Failure, Operation
-from tierd.tiering.core.context import TiererContext
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.partition_records import DroppedOffsets
+from tierd.reader.catalog.schema import CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import rows_from_head
+from tierd.reader.inventory.head_summary import HeadSummary
+from tierd.reader.listing.folders import list_pages
+from tierd.reader.verify.segment_check import check_object, find_unconfirmed_kinds
+from tierd.remote.format.failures import Failure, Operation
+from tierd.remote.format.heads import HEAD, Gap
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.watch.pins.pin_store import PinStore, SoleCopy, oldest
 
 log = logging.getLogger(__name__)
 
@@ -139,3 +142,66 @@ class PinReleaseCheck:
 def _describe_fault(head: HeadSummary, span: Span, why: str) -> Failure:
     error = f"offsets {span[0]} to {span[1] - 1} stay pinned, because the bucket's copy is damaged: {why}"
     return Failure(operation=Operation.ARCHIVE, error=error, topic=head.topic, partition=head.partition)
+
+
+# --- Drops pins (hard links to Kafka's segments) that exceed `watch.pin.max.bytes` or `tierd.disk.drop.bytes`.
+# Blocking.
+#
+# Only pins of segments that Kafka has deleted use disk space. Their records are lost unless another instance has them.
+_DROPPED_KEY = "given_up"
+_DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before they were uploaded"
+
+
+class DroppedPins:
+    """Offsets whose pins were dropped for lack of space, kept until the bucket has them or records the loss.
+    Thread-safe. Changes are durable on return, and may raise DiskFull."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._offsets = DroppedOffsets(catalog.get(_DROPPED_KEY))
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._offsets)
+
+    def of(self, part: PartitionId) -> tuple[Gap, ...]:
+        return self._offsets.of(part)
+
+    def add(self, part: PartitionId, gap: Gap) -> None:
+        with self._lock:
+            self._save(self._offsets.json_with(part, gap))
+
+    def forget(self, part: PartitionId) -> None:
+        with self._lock:
+            self._save(self._offsets.json_without(part))
+
+    def _save(self, text: str) -> None:
+        self._catalog.put(_DROPPED_KEY, text)
+        self._offsets.load(text)
+
+
+def enforce_limits(
+    context: TiererContext, pins: PinStore, kept: list[SoleCopy], dropped: DroppedPins, max_bytes: int | None
+) -> list[SoleCopy]:
+    """Drop the oldest pins until both limits hold. *kept* and the result are `pins.sole_copies()` before and after."""
+
+    def drop(copies: Sequence[SoleCopy], setting: str) -> list[SoleCopy]:
+        names, now_ms = pins.names, context.clock.now_ms()
+        for copy in copies:
+            start, stop = copy.view.base, copy.view.next_base
+            gap = Gap(start=start, stop=stop, reason=_DROP_REASON, who=setting, accepted_ms=now_ms)
+            dropped.add(copy.part, gap)  # durable before the pin is removed
+            fields = {"partition": str(names[copy.part]), "start": start, "stop": stop}
+            log.error(
+                "%s forces a pin to be dropped; RECORDS ARE LOST unless another tierd has them", setting, extra=fields
+            )
+            pins.unpin(copy.part, [(start, stop)])
+        return pins.sole_copies() if copies else kept
+
+    if max_bytes is not None:
+        kept = drop(oldest(kept, sum(copy.disk_bytes for copy in kept) - max_bytes), "watch.pin.max.bytes")
+    if (min_free_bytes := context.options.disk_drop_bytes) is not None:
+        for pin_dir in {copy.pin_dir for copy in kept}:
+            copies = [copy for copy in kept if copy.pin_dir == pin_dir]
+            kept = drop(oldest(copies, min_free_bytes - pins.disk.free_bytes(pin_dir)), "tierd.disk.drop.bytes")
+    return kept

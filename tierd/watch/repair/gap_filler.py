@@ -15,48 +15,48 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.overlap_resolution import OverlapCriteria, select_segments
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_loader import list_segments, load_row, row_from_head, rows_from_head, to_head_entry
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
 from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.base.text import counted
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
+from tierd.reader.catalog.overlap_resolution import OverlapCriteria, select_segments
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.segment_loader import list_segments, load_row, row_from_head, rows_from_head, to_head_entry
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.displaced_topics import is_displaced
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, read_head, update_head
-from tierd.remote.metadata.node_reports import read_recovery_points
+from tierd.remote.format.failures import Operation
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import ALL_OFFSETS, Gap, Head, read_head, update_head
+from tierd.remote.format.node_reports import read_recovery_points
+from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.format.topic_files import is_displaced
 from tierd.remote.object_keys import SegmentName
-from tierd.remote.status.failures import Operation
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
-from tierd.tiering.core.context import TiererContext
+from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.upload.archive_history import ArchiveHistory
-from tierd.tiering.upload.kafka_log import KafkaLog
-from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload.batch_validator import open_log
 from tierd.tiering.upload.runner import must_stop
-from tierd.tiering.upload.segment_slice import ConfirmedPrefix
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, KafkaLog
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.bucket_owner_check import require_unclaimed
-from tierd.watch.leader.compaction_check import CompactionCheck, find_skipped
+from tierd.watch.kafka_checkpoints import read_epochs
 from tierd.watch.leader.due_uploads import build_view, segment_spanning
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.epoch_comparison import LastRecord, are_in_order
-from tierd.watch.model.erased_records import ErasedRecords
+from tierd.watch.leader.upload_checks import CompactionCheck, find_skipped
 from tierd.watch.model.head_coverage import (
+    ErasedRecords,
+    LastRecord,
+    are_in_order,
     describe_first_head,
     has_other_history,
+    is_batch_full,
     is_divergent,
     list_with_gaps,
     missing_ranges,
@@ -67,15 +67,13 @@ from tierd.watch.model.head_coverage import (
     with_gaps,
     with_lower_log_start,
 )
-from tierd.watch.model.replicas import EndOffsets, FirstUpload, PinnedSegments, Replica
-from tierd.watch.model.upload_batches import is_batch_full
+from tierd.watch.model.replicas import EndOffsets, FirstUpload, PinnedSegments, Replica, Subscription
 from tierd.watch.pins.erased_pins import ErasedPins, ReusedArchive
-from tierd.watch.pins.pin_limits import DroppedPins
 from tierd.watch.pins.pin_store import PinStore
 from tierd.watch.pins.pinned_epochs import read_history, select_contiguous
-from tierd.watch.pins.unconnected_pins import UnconnectedPins
-from tierd.watch.repair.fill_plan import FillPlan, plan_fill
-from tierd.watch.repair.pin_destinations import Destination, PinDestinations
+from tierd.watch.pins.release_check import DroppedPins
+from tierd.watch.pins.stranded_pins import UnconnectedPins
+from tierd.watch.repair.pin_destinations import Destination, FillPlan, PinDestinations, plan_fill
 
 log = logging.getLogger(__name__)
 

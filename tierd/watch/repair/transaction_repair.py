@@ -11,31 +11,29 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_loader import rows_from_head, to_head_entry
-from tierd.archive.segments.open_transactions import look_up_in
-from tierd.archive.segments.segment_objects import SegmentObjects
-from tierd.archive.segments.transaction_history import merge_entries
-from tierd.archive.verify.transaction_check import find_uncommitted
 from tierd.base.clock import Clock
-from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
+from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, read_head, update_head
-from tierd.remote.store_factory import Bucket
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
+from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.reader.catalog.segment_loader import rows_from_head, to_head_entry
+from tierd.reader.segment_download import fetch_segment
+from tierd.reader.segments.prefix import whole_segment
+from tierd.reader.segments.segment_objects import SegmentObjects
+from tierd.reader.segments.transactions import look_up_in, merge_entries
+from tierd.reader.verify.transaction_check import find_uncommitted
+from tierd.remote.format.head_pages import HeadEntry
+from tierd.remote.format.heads import Head, read_head, update_head
+from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
-from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
-from tierd.tiering.download.segment_download import fetch_segment
-from tierd.tiering.download.segment_prefix import whole_segment
-from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.upload.kafka_log import KafkaLog
+from tierd.storage.format.indexes import AbortedEntry, parse_txn_index
+from tierd.tiering.interface.options import TiererOptions
+from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.runner import create_resources
-from tierd.tiering.upload.segment_slice import SegmentSlice
+from tierd.tiering.upload.segment_slice import KafkaLog, SegmentSlice
 from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
-from tierd.tiering.upload.upload_window import UploadWindow
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.leader.due_uploads import build_view
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments

@@ -4,9 +4,8 @@ from typing import Any
 
 from broker.groups.harness import CoordinatorHarness, join, ms, request, sync
 from kit.workloads.mixed_group import subscription
-from tierd.broker.groups.classic.consumer_protocol import encode_assignment, read_assignment
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.classic_model import encode_assignment, read_assignment
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 PARTITIONS = 3
 

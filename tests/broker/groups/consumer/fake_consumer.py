@@ -7,8 +7,7 @@ from typing import Any
 from kio.index import load_request_schema
 
 from broker.groups.harness import CoordinatorHarness, build, ms, request
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 BEAT, DESCRIBE = ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.CONSUMER_GROUP_DESCRIBE
 

@@ -4,9 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.coordinator_ports import TopicLayout
-from tierd.broker.groups.consumer.assignors import assign, select_assignor
-from tierd.broker.groups.consumer.model import ConsumerMember, PartitionSet
+from tierd.broker.common.ports import TopicLayout
+from tierd.broker.groups.consumer.state_machine import ConsumerMember, PartitionSet, assign, select_assignor
 
 IDS = {f"t{n}": Uuid(bytes([n + 1]) * 16) for n in range(4)}
 

@@ -9,12 +9,12 @@ import pytest
 from broker.groups.consumer.fake_consumer import BEAT, DESCRIBE, Consumer, describe_group
 from broker.groups.harness import CoordinatorHarness, commit, error_of_commit, ms, run
 from broker.groups.test_admin_handlers import deleted, listed, response_to
+from protocol.frames import recorded
 from tierd.base.ids import Uuid
-from tierd.broker.groups.classic.model import GroupLimits
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control
-from tierd.wire.header import parse_request_header
-from wire.frames import recorded
+from tierd.broker.groups.classic_model import GroupLimits
+from tierd.protocol.codes import ErrorCode
+from tierd.protocol.generic_codec import decode_control
+from tierd.protocol.primitives import parse_request_header
 
 
 @pytest.mark.parametrize("version", [0, 1])

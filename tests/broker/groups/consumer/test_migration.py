@@ -6,9 +6,8 @@ import pytest
 
 from broker.groups.harness import CoordinatorHarness, commit, error_of_commit, fetched, join, run
 from kit.workloads.mixed_group import subscription
-from tierd.broker.groups.classic.consumer_protocol import encode_assignment
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.classic_model import encode_assignment
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 from .fake_classic_consumer import ClassicConsumer
 from .fake_consumer import Consumer, describe_group

@@ -15,8 +15,7 @@ from broker.groups.harness import (
 )
 from broker.groups.test_admin_handlers import deleted, described, listed, offset_deleted
 from broker.groups.test_offset_expiration import KEEP_MS, expiry
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 
 
 def test_offset_commit_and_fetch_require_the_member_epoch() -> None:

@@ -2,7 +2,7 @@
 
 from broker.groups.consumer.fake_consumer import Consumer, describe_group, named, uuid_of
 from broker.groups.harness import CoordinatorHarness, ms, run
-from tierd.wire.errors import ErrorCode
+from tierd.protocol.codes import ErrorCode
 
 SESSION_MS = 45_000
 

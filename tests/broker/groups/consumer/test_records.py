@@ -10,8 +10,8 @@ import pytest
 from kit.servers import kafka
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.model import ConsumerMember, ConsumerState, MemberState
 from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
+from tierd.broker.groups.consumer.state_machine import ConsumerMember, ConsumerState, MemberState
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 

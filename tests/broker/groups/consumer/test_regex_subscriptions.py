@@ -7,8 +7,8 @@ from broker.groups.fake_log import FakeTopics
 from broker.groups.harness import CoordinatorHarness, run
 from tierd.base.ids import Uuid
 from tierd.broker.common.regex import Pattern
-from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.consumer.group import RegexMatchCache
+from tierd.protocol.codes import ErrorCode
 
 REFRESH_MS = 1_000
 
@@ -41,7 +41,7 @@ def test_each_regex_tests_each_topic_only_once(monkeypatch: pytest.MonkeyPatch) 
             matched.append(text)
             return super().matches(text)
 
-    monkeypatch.setattr("tierd.broker.groups.consumer.regex_subscriptions.Pattern", Counted)
+    monkeypatch.setattr("tierd.broker.groups.consumer.group.Pattern", Counted)
     topics = FakeTopics()
     patterns = RegexMatchCache(topics)
     for _ in range(3):

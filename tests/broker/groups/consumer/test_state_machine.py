@@ -6,11 +6,19 @@ import pytest
 
 from kit.seeds import seeds
 from tierd.base.ids import Uuid
-from tierd.broker.common.coordinator_ports import ApiError, TopicLayout
-from tierd.broker.groups.consumer.model import JOINING, NO_PARTITIONS, ConsumerState, Heartbeat, PartitionSet
+from tierd.broker.common.ports import ApiError, TopicLayout
 from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
-from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
-from tierd.wire.errors import ErrorCode
+from tierd.broker.groups.consumer.state_machine import (
+    JOINING,
+    NO_PARTITIONS,
+    ConsumerState,
+    Heartbeat,
+    PartitionSet,
+    apply_heartbeat,
+    apply_leave,
+    remove_members,
+)
+from tierd.protocol.codes import ErrorCode
 
 TOPICS = ("t0", "t1", "t2")
 

@@ -17,8 +17,7 @@ from broker.client import Client
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.sasl.scram import Mechanism, new_credential
-from tierd.config.authorization import AccessSettings
-from tierd.config.listeners import MECHANISMS, Listener, OAuth, Sasl
+from tierd.config.listeners import MECHANISMS, AccessSettings, Listener, OAuth, Sasl
 from tierd.config.location_types import HostPort
 
 PASSWORD = "open sesame, ünïcode"

@@ -6,9 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tierd.broker.network.sasl.credential_store import CredentialStore, write_credentials
-from tierd.broker.network.sasl.decoy_credentials import CredentialProfile, DecoyCredentials
-from tierd.broker.network.sasl.scram import Credential, Mechanism, new_credential
+from tierd.broker.network.sasl.scram import (
+    Credential,
+    CredentialProfile,
+    CredentialStore,
+    DecoyCredentials,
+    Mechanism,
+    new_credential,
+    write_credentials,
+)
 from tierd.broker.partitions.registry import Registry
 
 SHA_256, SHA_512 = Mechanism

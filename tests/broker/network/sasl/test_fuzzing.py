@@ -9,8 +9,8 @@ import pytest
 from broker.client import Client, request_frame
 from broker.network.sasl.harness import PASSWORD, Scram, bearer, log_in, sasl_broker
 from kit.seeds import seeds
-from tierd.broker.network.sasl.exchange import AuthenticationFailed
 from tierd.broker.network.sasl.oauthbearer import OAuthBearerExchange
+from tierd.broker.network.sasl.scram import AuthenticationFailed
 
 TRIES = 400
 _FIRST = Scram("alice", PASSWORD, "sha256").first()

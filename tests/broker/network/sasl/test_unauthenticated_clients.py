@@ -13,8 +13,7 @@ from broker.network.sasl.harness import PASSWORD, Pair, Scram, authenticate, bea
 from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from tierd.broker.common import audit_log
-from tierd.broker.network.sasl.credential_store import CredentialStore
-from tierd.broker.network.sasl.scram import Mechanism, new_credential
+from tierd.broker.network.sasl.scram import CredentialStore, Mechanism, new_credential
 
 
 def test_first_bearer_token_is_used_and_parsing_is_linear(sasl_setup: Pair) -> None:

@@ -14,7 +14,7 @@ from kit.builders.certificates import IssuedCertificate
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.acceptor import ListenerSecurity
 from tierd.broker.network.server import Server
-from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.broker.network.tls import TlsListenerConfig
 from tierd.config.listeners import Tls
 
 logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # silence its messages about aborted clients

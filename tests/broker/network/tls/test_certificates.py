@@ -11,7 +11,7 @@ from broker.serving import echo, framed, read_response, run, until
 from kit.builders.certificates import CertificateAuthority, IssuedCertificate
 from tierd.base.errors import StartRefused
 from tierd.broker.network.connection import Connection, HandlerResult
-from tierd.broker.network.tls.certificates import CertificateError, TlsListenerConfig
+from tierd.broker.network.tls import CertificateError, TlsListenerConfig
 from tierd.config.listeners import Tls
 
 

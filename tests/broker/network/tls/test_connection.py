@@ -18,7 +18,7 @@ from tierd.broker.network import server
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
 from tierd.broker.network.server import Server
-from tierd.broker.network.tls.handshakes import HANDSHAKE_TIMEOUT_MS
+from tierd.broker.network.tls import HANDSHAKE_TIMEOUT_MS
 from tierd.storage.view import FileSpan, LogSlice
 
 MIB = 1024 * 1024

@@ -22,8 +22,8 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.broker.common.coordinator_ports import group_by_topic
-from tierd.broker.groups.consumer.model import (
+from tierd.broker.common.ports import group_by_topic
+from tierd.broker.groups.consumer.state_machine import (
     ClassicMetadata,
     ConsumerMember,
     ConsumerState,
@@ -31,9 +31,9 @@ from tierd.broker.groups.consumer.model import (
     PartitionSet,
     TopicIdPartition,
 )
-from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, compact_string, string, uvarint
-from tierd.wire.record_cursor import RecordCursor
+from tierd.protocol.codes import BadFrame
+from tierd.protocol.offset_records import RecordCursor
+from tierd.protocol.primitives import I16, I32, compact_string, string, uvarint
 
 Row = tuple[bytes, bytes | None]
 """A record's key and value. A value of None is a tombstone."""

@@ -6,20 +6,35 @@ the request path. Otherwise it checks the expiry on every request and allows re-
 
 import asyncio
 import logging
-from dataclasses import replace
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import USER, Principal
+from tierd.broker.common.audit_log import Auditor, LogRateLimiter
+from tierd.broker.common.error_codes import Counters
 from tierd.broker.network.connection import CloseQuietly, Connection, FrameHandler, HandlerResult
-from tierd.broker.network.sasl.exchange import AuthenticationFailed, SaslExchange
-from tierd.broker.network.sasl.listener_config import SaslListenerConfig
+from tierd.broker.network.sasl.scram import (
+    AuthenticationFailed,
+    CredentialStore,
+    Mechanism,
+    SaslExchange,
+    ScramExchange,
+    authorization_id_error,
+)
 from tierd.broker.network.sender import Reply
-from tierd.wire.api_versions import ApiKey, is_served
-from tierd.wire.errors import ErrorCode
-from tierd.wire.generic_codec import decode_control, encode_control, make_response
-from tierd.wire.header import RequestHeader, parse_request_header
+from tierd.config.listeners import MECHANISMS, Sasl
+from tierd.config.topic_settings import DAY_MS
+from tierd.protocol.codes import ApiKey, ErrorCode, is_served
+from tierd.protocol.generic_codec import decode_control, encode_control, make_response
+from tierd.protocol.primitives import RequestHeader, parse_request_header
+
+if TYPE_CHECKING:
+    from tierd.broker.network.sasl.oauthbearer import TokenValidator
 
 log = logging.getLogger(__name__)
 
@@ -210,3 +225,98 @@ class SaslAuthenticator:
 def _encode_response(header: RequestHeader, **fields: object) -> bytes:
     response = make_response(header.api_key, header.version, **fields)
     return encode_control(header.correlation_id, header.version, response)
+
+
+# --- The SASL configuration of a listener: its mechanisms, session lifetime and sources of credentials.
+_MAX_LIFETIME_MS: Final = 3650 * DAY_MS
+"""Upper limit on a session's lifetime, because a token can carry an arbitrarily large expiry time."""
+
+
+def load_token_validator(settings: Sasl) -> TokenValidator | None:
+    """Return a token validator if OAUTHBEARER is enabled. Refuse to start if its key file is unusable."""
+    if "OAUTHBEARER" not in settings.mechanisms:
+        return None
+    from tierd.broker.network.sasl.oauthbearer import TokenValidator  # slow to import and rarely needed
+
+    return TokenValidator(settings.oauth)
+
+
+@dataclass(frozen=True, slots=True)
+class SaslListenerConfig:
+    """The SASL state that all connections of one listener share."""
+
+    settings: Sasl
+    users: CredentialStore
+    tokens: TokenValidator | None
+    clock: Clock
+    counters: Counters
+    log_limiter: LogRateLimiter
+    """Limits failure log lines, so that a client that tries many names cannot fill the disk."""
+    audit: Auditor | None = None
+    failures: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    """Suppresses repeated log lines, because failing clients retry many times a second."""
+
+    @property
+    def mechanisms(self) -> list[str]:
+        """The enabled mechanisms, as listed in the handshake response."""
+        return [name for name in MECHANISMS if name in self.settings.mechanisms]
+
+    @property
+    def requires_password(self) -> bool:
+        """Whether every enabled mechanism requires a user with a password."""
+        return "OAUTHBEARER" not in self.settings.mechanisms
+
+    def begin(self, mechanism: str) -> SaslExchange | None:
+        """Start an exchange. Return None if *mechanism* is not enabled."""
+        if mechanism not in self.settings.mechanisms:
+            return None
+        if mechanism == "PLAIN":
+            return PlainExchange(self.users.check)
+        if mechanism == "OAUTHBEARER":
+            from tierd.broker.network.sasl.oauthbearer import OAuthBearerExchange
+
+            assert self.tokens is not None
+            return OAuthBearerExchange(self.tokens)
+        return ScramExchange(Mechanism.named(mechanism), self.users.credential_or_decoy)
+
+    def lifetime_ms(self, expires_ms: int | None) -> int | None:
+        """Return the lifetime of a session that is authenticated now, or None if it is unlimited."""
+        max_ms = self.settings.max_reauth_ms or None
+        remaining_ms = None if expires_ms is None else min(max(expires_ms - self.clock.now_ms(), 0), _MAX_LIFETIME_MS)
+        return min((limit for limit in (max_ms, remaining_ms) if limit is not None), default=None)
+
+
+# --- SASL/PLAIN (RFC 4616). The password is sent in clear text, so this is meant for TLS connections.
+PasswordCheck = Callable[[str, str], Awaitable[bool]]
+"""Returns whether a (user, password) pair is valid."""
+
+
+class PlainExchange:
+    """The server side of a PLAIN exchange, which takes one client message. The error texts are Kafka's."""
+
+    expires_ms = None
+
+    def __init__(self, check: PasswordCheck) -> None:
+        self._check = check
+        self.user: str | None = None
+
+    async def step(self, token: bytes) -> bytes:
+        try:
+            parts = token.decode().split("\0")
+        except UnicodeDecodeError:
+            raise AuthenticationFailed("token is not valid UTF-8") from None
+        if len(parts) != 3:
+            client_message = f"Invalid SASL/PLAIN response: expected 3 tokens, got {len(parts)}"
+            raise AuthenticationFailed("malformed PLAIN message", client_message=client_message)
+        authorization_id, name, password = parts
+        if not name or not password:
+            missing = "password" if name else "username"
+            client_message = f"Authentication failed: {missing} not specified"
+            raise AuthenticationFailed(f"missing {missing}", client_message=client_message)
+        if authorization_id not in ("", name):
+            raise authorization_id_error(name)
+        if not await self._check(name, password):
+            client_message = "Authentication failed: Invalid username or password"
+            raise AuthenticationFailed("unknown user or wrong password", client_message=client_message, user=name)
+        self.user = name
+        return b""

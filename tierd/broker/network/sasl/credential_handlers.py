@@ -4,13 +4,19 @@ from collections import Counter
 from typing import Any
 
 from tierd.base.errors import DiskFull, TierdError
-from tierd.broker.common.coordinator_ports import ApiError, Fields
 from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.network.sasl.credential_store import CredentialKey, CredentialStore
-from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, derive_credential
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
-from tierd.wire.header import RequestHeader
+from tierd.broker.common.ports import ApiError, Fields
+from tierd.broker.network.sasl.scram import (
+    MAX_ITERATIONS,
+    MIN_ITERATIONS,
+    Credential,
+    CredentialKey,
+    CredentialStore,
+    Mechanism,
+    derive_credential,
+)
+from tierd.protocol.codes import ApiKey, ErrorCode
+from tierd.protocol.primitives import RequestHeader
 
 
 class CredentialHandlers:

@@ -9,7 +9,7 @@ import jwt
 
 from tierd.base.bounded_input import LimitExceeded, parse_json
 from tierd.base.errors import CorruptFile, StartRefused, TierdError
-from tierd.broker.network.sasl.exchange import AuthenticationFailed
+from tierd.broker.network.sasl.scram import AuthenticationFailed
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
 from tierd.config.listeners import OAuth
 

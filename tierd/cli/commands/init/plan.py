@@ -1,20 +1,24 @@
 """Derives an installation's files from the options of `tierd init`. It examines the host, but changes nothing."""
 
+import json
 import os
 import pwd
 import re
+import site
 import stat
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
+import tierd
 from tierd.base.errors import UsageError
-from tierd.base.files import path_exists
-from tierd.cli.commands.init.config_text import ENVIRONMENT_TEXT, Value, render_config
-from tierd.cli.commands.init.program import Program
+from tierd.base.files import is_directory, is_regular_file, path_exists
 from tierd.cli.commands.init.unit import (
     HOME_ROOTS,
+    PACKAGED_SCRIPT,
     STATE_ROOT,
     TMP_ROOTS,
     Unit,
@@ -24,17 +28,17 @@ from tierd.cli.commands.init.unit import (
     render_unit,
     unit_name,
 )
-from tierd.cli.common.environment_file import environment_file_of, find_environment_file, read_environment_file
 from tierd.cli.common.file_ownership import named_files, written_directories
-from tierd.config.command_line import CommandLineOptions
-from tierd.config.default_location import DEFAULT_CONFIG, with_environment
-from tierd.config.file_access import group_name, user_name
+from tierd.cli.common.options import environment_file_of, find_environment_file, read_environment_file
+from tierd.config.command_line import DEFAULT_CONFIG, CommandLineOptions, with_environment
+from tierd.config.input_files import group_name, user_name
 from tierd.config.load import SettingsError, load
 from tierd.config.location_types import FilePath, FilePaths
-from tierd.config.model import OWN, Settings, get_value
+from tierd.config.model import MIRROR, OWN, WATCH, Settings, get_value
 from tierd.config.modes import mode_of, source_of
 from tierd.config.serving import load_for_serving
-from tierd.config.setting_names import find_field
+from tierd.config.topic_definitions import add_unit
+from tierd.config.unknown_names import FILE_TABLES, find_field, find_table
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 _DROP_IN_NAME = "init.conf"
@@ -76,7 +80,7 @@ def make_plan(options: CommandLineOptions, program: Program, directory: Path | N
     """Plan a new installation, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
     report = load_for_serving(_with_default_directories(options)).reject_refusals()
     given = _require_supported_mode(report.require_settings())
-    from tierd.daemon.protection import list_listener_problems  # slow to import
+    from tierd.recovery.protection import list_listener_problems  # slow to import
 
     if problems := list_listener_problems(given, None):
         raise SettingsError(problems)
@@ -279,3 +283,203 @@ def _find_warnings(settings: Settings, unit: Unit, program: Program) -> Iterator
             allowed = stat.S_IXOTH | (stat.S_IXGRP if status.st_gid == gid else 0)
             if uid not in (0, status.st_uid) and not status.st_mode & allowed:
                 yield f"user {unit.user} cannot enter {directory}, which the service needs; allow that with chmod o+x"
+
+
+# --- The text of a commented configuration file and of its environment file. No I/O.
+Value = str | int | list[str]
+
+
+class _Entry(NamedTuple):
+    """A setting of the template. Without a value, it is shown as a comment with *example*."""
+
+    key: str
+    example: Value
+    comment: str = ""
+    modes: tuple[str, ...] = (OWN, WATCH, MIRROR)
+    is_quoted: bool = False
+    """Needed if the name of another setting is a prefix of *key*."""
+
+
+_PIN_LIMIT = """\
+Choose what an outage of the bucket may cost. tierd pins Kafka's segments until they are uploaded.
+Without a limit (the default, or 0), no record is lost, but pins can FILL KAFKA'S DISK.
+Above a limit, the oldest pins of segments that Kafka has deleted are dropped, which can LOSE RECORDS."""
+_RETENTION = "DELETES older records of all topics. By default, the bucket keeps everything."
+
+_TABLES: Mapping[str, tuple[_Entry, ...]] = {
+    "": (
+        _Entry("mode", WATCH, "Upload the partitions that the local Kafka broker leads.", (WATCH,)),
+        _Entry("mode", MIRROR, "Fetch the topics of a Kafka cluster and upload them.", (MIRROR,)),
+        _Entry("data", "/var/lib/tierd/data", "The logs. Use a list for several disks.", (OWN, MIRROR)),
+        _Entry("state", "/var/lib/tierd/data.tierd", "Databases and the read cache. Back up its registry.sqlite."),
+        _Entry("node.id", 1, "The broker's id, if server.properties does not have it.", (WATCH,)),
+        _Entry("num.partitions", 3, "The default partition count of new topics.", (OWN,)),
+        _Entry("log.level", "info", "debug, info, warning or error."),
+    ),
+    "watch": (
+        _Entry(
+            "kafka.config", "/etc/kafka/server.properties", "Provides the log directories, id and address.", (WATCH,)
+        ),
+        _Entry("log.dirs", ["/var/lib/kafka/data"], modes=(WATCH,)),
+        _Entry("bootstrap", "127.0.0.1:9092", modes=(WATCH,)),
+        _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (WATCH,)),
+        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, (WATCH,), is_quoted=True),
+    ),
+    "watch.client": (
+        _Entry("security.protocol", "sasl_ssl", "librdkafka properties for the connection to Kafka.", (WATCH,)),
+        _Entry("sasl.mechanism", "SCRAM-SHA-512", modes=(WATCH,)),
+        _Entry("sasl.username", "tierd", modes=(WATCH,)),
+    ),
+    "mirror": (
+        _Entry("bootstrap", "kafka:9092", modes=(MIRROR,)),
+        _Entry("client.config", "/etc/tierd/client.properties", "Client properties for TLS and SASL.", (MIRROR,)),
+        _Entry("topics.include", ["*"], "Topics that are archived.", (MIRROR,)),
+        _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (MIRROR,)),
+        _Entry("fetch.bytes.per.second", "50MiB", "Limit the traffic from the source.", (MIRROR,)),
+    ),
+    "listener": (
+        _Entry(
+            "address",
+            "127.0.0.1:9092",
+            "For Kafka clients. Before you open it to a network, see docs/setup/security.md.",
+            (OWN,),
+        ),
+        _Entry(
+            "address",
+            "127.0.0.1:19092",
+            "Serve the archive to Kafka clients. See docs/setup/security.md.",
+            (WATCH, MIRROR),
+        ),
+    ),
+    "http": (_Entry("address", "127.0.0.1:9644", "The status page, /health and /metrics, without authentication."),),
+    "remote": (
+        _Entry(
+            "url",
+            "s3://BUCKET/PREFIX/",
+            "The bucket, which must exist, or file:DIR. If unset, nothing is uploaded.",
+            (OWN,),
+        ),
+        _Entry("url", "s3://BUCKET/PREFIX/", "The bucket, which must exist, or file:DIR.", (WATCH, MIRROR)),
+        _Entry("cache.bytes", "20GiB", "Disk space for data that is read from the bucket."),
+    ),
+    "remote.s3": (
+        _Entry("endpoint", "https://s3.example.org", "For servers other than AWS. Credentials: see the .env file."),
+        _Entry("region", "eu-west-1"),
+    ),
+    "remote.azure": (
+        _Entry("account.url", "https://ACCOUNT.blob.core.windows.net", "For an az://CONTAINER/PREFIX/ URL."),
+    ),
+    "defaults": (
+        _Entry("local.retention.ms", "3d", "How long uploaded records also stay on the local disk.", (OWN,)),
+        _Entry("retention.ms", "365d", _RETENTION, (OWN,)),
+        _Entry("local.retention.ms", "1h", "How long uploaded records also stay on the local disk.", (MIRROR,)),
+        _Entry("retention.ms", "365d", _RETENTION, (MIRROR,)),
+        _Entry("tierd.archive.max.age.ms", "15m", "Upload records of this age from Kafka's active segments.", (WATCH,)),
+    ),
+}
+_HEADER = """\
+# tierd's configuration. Commented settings are examples; `tierd config show --effective` lists all values in force.
+# After a change, run `tierd config check`, then reload or restart the service.
+# If you change a directory, allow the new one in the systemd unit too."""
+_WATCH_RETENTION = f"""
+# {_RETENTION} Uncomment both lines.
+# [topics."*"]
+# retention.ms = "365d\""""
+_FOOTER = """
+# Settings of one topic, or of a pattern such as "logs-*". This does not create a topic.
+# [topics."NAME"]
+# retention.ms = "90d"
+"""
+
+ENVIRONMENT_TEXT = """\
+# Credentials for tierd, one NAME=value per line. Restart the service after a change.
+# systemd passes them to the service. Commands that use the .toml file of the same name read them too.
+# Leave the AWS variables unset on a host with an instance role.
+#AWS_ACCESS_KEY_ID=
+#AWS_SECRET_ACCESS_KEY=
+
+# For Azure, one of these, or neither with a managed identity:
+#AZURE_STORAGE_CONNECTION_STRING=
+#AZURE_STORAGE_SAS_TOKEN=
+
+# In watch mode or mirror mode, the password for Kafka:
+#TIERD_WATCH_CLIENT_SASL_PASSWORD=
+#TIERD_MIRROR_CLIENT_SASL_PASSWORD=
+"""
+
+
+def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, Mapping[str, str]]) -> str:
+    """Return the file. *values* has the daemon's settings by path, and the topic defaults as `defaults.NAME`."""
+    tables: dict[str, dict[str, Value]] = {table: {} for table in _TABLES}
+    for path, value in values.items():
+        table = find_table(path)
+        tables[table][path.removeprefix(f"{table}.")] = value
+    lines = [_HEADER]
+    for table in ("", *FILE_TABLES):
+        body = list(_render_table([entry for entry in _TABLES[table] if mode in entry.modes], tables[table]))
+        if body:
+            lines += ["", *([f"[{table}]"] if table else []), *body]
+    for topic, settings in topics.items():
+        written = {name: add_unit(name, text) for name, text in settings.items()}
+        lines += ["", f"[topics.{_toml(topic)}]", *_render_table([], written)]
+    if mode == WATCH and "*" not in topics:
+        lines.append(_WATCH_RETENTION)
+    return "\n".join([*lines, _FOOTER])
+
+
+def render_sample_config() -> str:
+    """Return the text of docs/tierd.toml."""
+    values = {"data": "/var/lib/tierd/data", "http.address": "127.0.0.1:9644", "remote.url": "s3://archive/kafka/"}
+    return render_config(OWN, values, {})
+
+
+def _render_table(entries: list[_Entry], values: Mapping[str, Value]) -> Iterator[str]:
+    for entry in entries:
+        yield from (f"# {line}" for line in entry.comment.splitlines())
+        name = _toml(entry.key) if entry.is_quoted else entry.key
+        yield f"{'' if entry.key in values else '# '}{name} = {_toml(values.get(entry.key, entry.example))}"
+    for key, value in values.items():
+        if all(key != entry.key for entry in entries):
+            yield f"{_toml(key)} = {_toml(value)}"  # quoted, because one setting's name can be a prefix of another's
+
+
+def _toml(value: Value) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+# --- Finds out how a service can run the tierd that is running now.
+_PACKAGED_UNIT = Path("/lib/systemd/system/tierd.service")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Program:
+    command: tuple[str, ...]
+    python_path: tuple[Path, ...] = ()
+    """The directories that this process imports from, but that another user's interpreter would not search."""
+    directories: tuple[Path, ...] = ()
+    """Where the interpreter, tierd and its dependencies are stored."""
+    is_packaged: bool = False
+    """Whether a system package has installed tierd together with its units."""
+
+
+def find_program() -> Program:
+    """Return the `tierd` script with its links resolved, as pipx needs, or else this interpreter with `-m tierd`."""
+    script, python = Path(os.path.realpath(sys.argv[0])), Path(sys.executable)
+    if script == PACKAGED_SCRIPT and path_exists(_PACKAGED_UNIT):
+        return Program(command=(str(script),), is_packaged=True)
+    is_script = script.name == "tierd" and is_regular_file(script)
+    sources = Path(tierd.__file__).parent.parent
+    searched = [Path(entry).absolute() for entry in sys.path]
+    private = {Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry}
+    private.add(Path(site.getusersitepackages()))
+    if not is_script and not sys.flags.safe_path and searched[0] == sources:
+        private.add(sources)  # `python -m tierd` in a checkout
+    directories = [Path(sys.prefix), Path(sys.base_prefix), sources, *(script.parent,) * is_script]
+    if python.is_symlink() and python.readlink().is_absolute():
+        directories.append(python.readlink().parent.parent)
+    directories += [path for path in searched if path in private or path.name == "site-packages"]
+    return Program(
+        command=(str(script),) if is_script else (str(python), "-P", "-m", "tierd"),
+        python_path=tuple(dict.fromkeys(path for path in searched if path in private)),
+        directories=tuple(path for path in directories if is_directory(path)),
+    )

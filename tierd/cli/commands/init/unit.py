@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import UsageError
-from tierd.cli.common.environment_file import environment_file_of
+from tierd.cli.common.options import environment_file_of
 
 PACKAGED_SCRIPT = Path("/usr/bin/tierd")
 STATE_ROOT = Path("/var/lib")

@@ -1,5 +1,6 @@
 """`tierd replay`: produces archived records into a running cluster."""
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -8,22 +9,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.api import Archive
-from tierd.archive.inventory.archive_origin import has_recovery_points
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.topic_patterns import match_topics
-from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.wal.view.report import WalReport
-from tierd.base.clock import SystemClock
+from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
-from tierd.cli.commands.replay.next_steps import ReplaySteps
-from tierd.cli.commands.replay.options import ReplayOptions
-from tierd.cli.commands.replay.progress_display import progress_display
-from tierd.cli.commands.replay.report import Report, print_refusal
-from tierd.cli.commands.replay.settings_report import print_settings_report
+from tierd.base.text import counted
+from tierd.cli.commands.replay.options import ReplayOptions, ReplaySteps
+from tierd.cli.commands.replay.report import Report, print_refusal, print_settings_report
 from tierd.cli.common.damage_advice import may_be_damage, print_damage_advice
 from tierd.cli.common.decode_options import decode_options
 from tierd.cli.common.options import PATH, consistent_option, dry_run_option, json_option, live_only_option
+from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import (
     BrokerListType,
     ByteRateType,
@@ -35,29 +29,32 @@ from tierd.cli.common.parameter_types import (
     flatten,
 )
 from tierd.cli.common.read_notes import print_message
-from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.cli.common.record_options import archive_options, selection_options, topic_arguments
+from tierd.cli.common.recoveries import open_for_preview, open_wal_inventory
 from tierd.cli.common.thaw_options import Thaw, thaw_options
-from tierd.cli.common.topic_arguments import topic_arguments
-from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
 from tierd.config.topic_names import find_name_error, is_pattern, matches_any
 from tierd.config.topic_precedence import is_internal
-from tierd.kafka_client.replay_properties import load_properties
-from tierd.remote.metadata.topic_files import list_topic_keys
-from tierd.tools.replay.live_topics import is_begun_without_selection
-from tierd.tools.replay.replayer import Replayer
-from tierd.tools.replay.request import ReplayResult, is_filtered
-from tierd.tools.replay.source_policy import default_target
-from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.target_settings import SettingsScope
-from tierd.tools.replay.topic_replay import ReplayContext
-from tierd.tools.restore.archived_access import read_archived_access
-from tierd.tools.restore.archived_metadata import read_metadata
-from tierd.tools.restore.cut_flags import CutChoice
-from tierd.tools.restore.refusals import Refusals
-from tierd.tools.thaw.needed_objects import NeededObjects
+from tierd.kafka_client.client_properties import load_properties
+from tierd.query.archive_reader import ArchiveReader, match_topics
+from tierd.reader.inventory.archive_contents import has_recovery_points
+from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.segments.log_stream import stoppable_group
+from tierd.reader.wal.view_scope import WalReport
+from tierd.recovery.replay.replayer import Replayer
+from tierd.recovery.replay.request import ReplayRequest, ReplayResult, is_begun_without_selection, is_filtered
+from tierd.recovery.replay.source_resolver import default_target
+from tierd.recovery.replay.target_cluster import TargetCluster
+from tierd.recovery.replay.target_settings import SettingsScope
+from tierd.recovery.replay.topic_replay import ReplayContext, TopicReplay
+from tierd.recovery.restore.archived_metadata import read_archived_access, read_metadata
+from tierd.recovery.restore.target import CutChoice
+from tierd.recovery.restore.topic_selection import Refusals
+from tierd.recovery.thaw.needed_objects import NeededObjects
+from tierd.remote.format.topic_files import list_topic_keys
+from tierd.status.text import age, size
 
 if TYPE_CHECKING:
-    from tierd.tools.replay.consistent_cut import ReplayCut
+    from tierd.recovery.replay.consistent_cut import ReplayCut
 
 _MAX_TIMEOUT_MS = 1_800_000
 _MAX_REPLICAS = 32_767
@@ -295,7 +292,7 @@ class _ReplayCommand:
         return wanted
 
     def _create_cut(self, reader: ArchiveReader) -> ReplayCut:
-        from tierd.tools.replay.consistent_cut import ReplayCut  # slow to import
+        from tierd.recovery.replay.consistent_cut import ReplayCut  # slow to import
 
         options = self._options
         return ReplayCut(
@@ -374,3 +371,43 @@ class _ReplayCommand:
 
 def _may_have_met_damage(result: ReplayResult) -> bool:
     return may_be_damage(result.error) or any(gap.may_be_damage for gap in result.missing)
+
+
+# --- The progress bar of `tierd replay`, which covers all topics.
+# It follows what has been read from the archive, not what has been sent, so under a low rate limit it underestimates
+# the time left.
+_INTERVAL_MS = 200
+
+
+@contextmanager
+def progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[[Sequence[TopicReplay]], None]]:
+    """Yield the function that updates it. Without a terminal, it does nothing, because measuring takes requests."""
+    if sys.stderr is None or not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    # The bar measures stored bytes, which differ from the reported size by compression, markers and filters.
+    with progress_bars(shows_bytes=False) as bars:
+        task, due_ms = bars.add_task("checking", total=None, detail=""), 0
+
+        def show(topics: Sequence[TopicReplay]) -> None:
+            nonlocal due_ms
+            if clock.monotonic_ms() < due_ms:
+                return
+            due_ms = clock.monotonic_ms() + _INTERVAL_MS
+            details = [size(sum(topic.result.size_bytes for topic in topics))]
+            if left_s := bars.tasks[0].time_remaining:
+                details.append(f"{age(int(left_s * 1000))} left")
+            if len(topics) > 1:
+                details.append(f"{sum(topic.is_read for topic in topics)}/{len(topics)} topics")
+            else:
+                details.append(counted(topics[0].result.records, "record"))
+            activity = "checking" if request.dry_run else "replaying"
+            bars.update(
+                task,
+                description="scanning keys" if any(topic.is_scanning for topic in topics) else activity,
+                completed=sum(topic.reader.done_bytes for topic in topics),
+                total=sum(item.reader.done_bytes if item.result.error else item.reader.total_bytes for item in topics),
+                detail=", ".join(details),
+            )
+
+        yield show

@@ -7,24 +7,30 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tierd.archive.wal.view.report import WalReport
-from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.exit_codes import Exit
+from tierd.base.errors import Exit, RemoteUnavailable, TierdError
 from tierd.base.text import counted, printable
-from tierd.cli.common.next_steps import NextStep, format_steps, to_steps_json
 from tierd.cli.common.output import plain_table, print_json
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
+from tierd.cli.common.recoveries import NextStep, format_steps, to_steps_json
 from tierd.kafka_client.admin import describe_names
-from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.reader.wal.view_scope import WalReport
+from tierd.recovery.replay.group_offsets import GroupOutcome
+from tierd.recovery.replay.record_checker import ALTERATIONS
+from tierd.recovery.replay.replayer import TargetChange
+from tierd.recovery.replay.request import AccessResult, ReplayRequest, ReplayResult
+from tierd.recovery.replay.target_settings import describe_not_applied
+from tierd.recovery.restore.topic_settings import format_topics, group_topics
+from tierd.remote.format.group_offsets import GroupInventory
 from tierd.status.text import size
-from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_unverified_commits
-from tierd.tools.replay.group_offsets import GroupOutcome
-from tierd.tools.replay.record_checker import ALTERATIONS
-from tierd.tools.replay.request import AccessResult, ReplayRequest, ReplayResult
-from tierd.tools.restore.access_policy import ArchivedAccess, to_access_json
+from tierd.tiering.snapshots.restore_policy import (
+    ArchivedAccess,
+    describe_lowered,
+    describe_unverified_commits,
+    to_access_json,
+)
 
 if TYPE_CHECKING:
-    from tierd.tools.restore.cut.consistent.cut_report import CutReport
+    from tierd.recovery.restore.cut.report import CutReport
 
 _MAX_ROWS = 30
 _DONE = (GroupOutcome.SET, GroupOutcome.UNCHANGED)
@@ -290,4 +296,51 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
             }
             for item in result.groups
         ],
+    }
+
+
+# --- Prints the result of `tierd replay --apply-settings` as text or as JSON.
+def print_settings_report(
+    targets: Sequence[TargetChange], notes: Sequence[str], *, dry_run: bool, as_json: bool
+) -> Exit:
+    """Print the result of `--apply-settings`, and return the exit code.
+
+    *notes* were printed during the run, so only the JSON document has them.
+    """
+    results = [target.result for target in targets]
+    for line in describe_not_applied({result.target: result.not_applied for result in results}):
+        print_message("note", line)
+    for line in describe_errors(results):
+        print_message("tierd", line)
+    is_complete = not any(result.error for result in results)
+    if as_json:
+        rows = list(map(_to_row, targets))
+        print_json({"dry_run": dry_run, "complete": is_complete, "topics": rows, "notes": notes})
+    else:
+        click.echo("\n".join(_summarize(targets, dry_run=dry_run)))
+    return Exit.DONE if is_complete else Exit.FAILED
+
+
+def _summarize(targets: Sequence[TargetChange], *, dry_run: bool) -> Iterator[str]:
+    described = {
+        target.result.target: [
+            f"{name} as the cluster's default" if value is None else f"{name}={value}"
+            for name, value in target.changes.items()
+        ]
+        for target in targets
+    }
+    for names, settings in group_topics(described):
+        yield f"{format_topics(names)}: {printable(', '.join(settings))}"
+    count = sum(bool(target.changes) for target in targets)
+    yield f"{'would change' if dry_run else 'changed'} the settings of {count} of {counted(len(targets), 'topic')}"
+
+
+def _to_row(target: TargetChange) -> dict[str, Any]:
+    result = target.result
+    return {
+        "topic": result.topic,
+        "target": result.target,
+        "applied": target.changes,
+        "not_applied": [item.row() for item in result.not_applied],
+        "error": result.error and str(result.error),
     }

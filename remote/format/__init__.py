@@ -1,0 +1,1 @@
+"""The formats of the objects in a bucket (LAYOUT.md), and the reads and writes of single objects."""

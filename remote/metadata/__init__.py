@@ -1,1 +1,0 @@
-"""tierd's own metadata objects under `tierd/` in the bucket: their formats, and how they are read and updated."""

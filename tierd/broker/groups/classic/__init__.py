@@ -1,1 +1,0 @@
-"""State and rules of classic groups, which rebalance through JoinGroup and SyncGroup."""

@@ -1,1 +1,0 @@
-"""TLS for listeners: certificates, handshakes, encrypted connections and client certificate principals."""

@@ -1,1 +1,0 @@
-"""The Produce API: checks batches and appends them to local logs."""

@@ -1,1 +1,0 @@
-"""`tierd demo`: the command, its daemon process, and its Kafka clients."""

@@ -1,1 +1,0 @@
-"""`tierd export`: the command and its report."""

@@ -1,1 +1,0 @@
-"""`tierd restore`: the command, its end offsets, and the metadata that it writes."""

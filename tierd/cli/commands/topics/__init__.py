@@ -1,1 +1,0 @@
-"""`tierd topics`: its subcommands and their output."""

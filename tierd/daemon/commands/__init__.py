@@ -1,1 +1,0 @@
-"""The daemon's side of the commands: handlers for requests on the control socket."""

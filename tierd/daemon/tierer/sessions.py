@@ -1,0 +1,224 @@
+"""The broker's side of each mode: opens the tierer, and passes its topics and partitions to the broker."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.daemon.tierer import messages as m
+from tierd.daemon.tierer.client import LocalStateCache, TiererClient
+from tierd.remote.format.views import ArchivedTopic, RemoteStatus
+from tierd.storage.view import FollowedPartition
+from tierd.tiering.interface.options import UNCLAIMED, LocalTier, OpenReport, OpenRequest
+from tierd.tiering.interface.repairs import Repair
+from tierd.watch.partition_updates import with_ends
+
+
+# --- The broker's side of uploading its own logs: has the bucket's earlier writers fenced, and serves RPC callbacks.
+# The other side is `own_handlers`. Event loop only.
+class OwnSession:
+    """The broker's session with the tierer in own mode: it has the bucket claimed and serves the tierer's callbacks.
+
+    The views in *request* must be those of recovered logs: their `log_end` is what recovery found.
+    """
+
+    def __init__(
+        self,
+        client: TiererClient,
+        local: LocalTier,
+        request: OpenRequest,
+        on_late_repairs: Callable[[Sequence[Repair]], None] = lambda repairs: None,
+    ) -> None:
+        self._client = client
+        self._local = local
+        self._request = replace(request, views=(), topics=())
+        self._is_restart = False
+        self._state = client.local_state = LocalStateCache(
+            request.views, request.topics, client.running.is_set, client.rpc.notify
+        )
+        client.claim = UNCLAIMED
+        client.rpc.register(
+            m.EvictLocal.handled_by(lambda evict, _: local.evict(evict.part, evict.local_start)),
+            m.MoveLogStart.handled_by(lambda move, _: local.move_log_start(move.part, move.log_start)),
+            m.RollSegments.handled_by(lambda roll, _: local.roll_segments(roll.parts)),
+            m.RemoteChanged.handled_by(self._on_remote_changed),
+            m.ClaimChanged.handled_by(self._on_claim_changed),
+            m.TopicIsNewer.handled_by(self._on_topic_is_newer),
+            m.RepairsApplied.handled_by(lambda applied: on_late_repairs(applied.repairs)),
+            m.TombstoneWritten.handled_by(self._on_tombstone_written),
+        )
+
+    async def open(self) -> OpenReport:
+        """Claim the bucket. After a restart, resume the existing claim and report to the broker what has changed."""
+        client, old_claim, old_remotes = self._client, self._client.claim, self._client.remotes
+        views, topics = self._state.snapshot()
+        request = replace(self._request, views=views, topics=topics, claimed=old_claim if self._is_restart else None)
+        report = await client.rpc.call(m.Open(request), on_reply=self._apply_report)
+        client.running.set()
+        self._state.flush()
+        if self._is_restart:
+            if client.claim != old_claim:
+                self._local.claim_changed(client.claim)
+            for part, remote in client.remotes.items():
+                if old_remotes.get(part) != remote:
+                    self._local.remote_changed(remote)
+        self._is_restart = True
+        return report
+
+    def _apply_report(self, report: OpenReport) -> None:
+        """Apply the tierer's startup report as soon as it arrives.
+
+        By the time `open` resumes, newer notifications may have been handled.
+        """
+        self._client.claim, self._client.remotes = report.claim, dict(report.remotes)
+        self._state.record_adopted(report.topics)
+
+    async def status(self) -> dict[PartitionId, RemoteStatus]:
+        return await self._client.query_upload_status()
+
+    def _on_remote_changed(self, change: m.RemoteChanged) -> None:
+        self._client.remotes[change.remote.id] = change.remote
+        self._local.remote_changed(change.remote)
+
+    def _on_claim_changed(self, change: m.ClaimChanged) -> None:
+        self._client.claim = change.claim
+        if self._client.ready:  # otherwise `open` reports the claim
+            self._local.claim_changed(change.claim)
+
+    def _on_topic_is_newer(self, change: m.TopicIsNewer) -> None:
+        self._state.record_newer_config(change.topic_id, change.settings, change.origin)
+        self._local.topic_is_newer(change.topic_id, change.settings, change.origin)
+
+    def _on_tombstone_written(self, change: m.TombstoneWritten) -> None:
+        self._state.forget_topic(change.topic_id)
+        self._local.tombstone_written(change.topic_id)
+
+
+# --- Passes the topics found in the bucket to the broker, which serves them read-only (archive mode). Event loop only.
+class TopicSink(Protocol):
+    """The broker component that serves the bucket's topics to clients."""
+
+    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+        """Add or update *topics*, and remove the topics whose ids are in *removed*."""
+
+
+class TopicMirror:
+    """Applies the bucket poller's results to the client and to the broker. Watch mode uses it too."""
+
+    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
+        self._client = client
+        self._sink = sink
+        self.topics: dict[Uuid, ArchivedTopic] = {}
+
+    def apply(self, changes: m.TopicChanges) -> None:
+        self._client.stale_reason = changes.stale_reason
+        self._client.stale_awaits_bucket = changes.awaits_bucket
+        remotes = self._client.remotes
+        for topic_id in (*changes.removed, *(topic.topic_id for topic in changes.changed)):
+            if (old := self.topics.pop(topic_id, None)) is not None:
+                for partition in old.partitions:
+                    del remotes[partition.remote.id]
+        for topic in changes.changed:
+            self.topics[topic.topic_id] = topic
+            remotes.update((partition.remote.id, partition.remote) for partition in topic.partitions)
+        self._sink.update_topics(changes.changed, changes.removed)
+
+    def status(self) -> dict[PartitionId, RemoteStatus]:
+        remotes = self._client.remotes.items()
+        return {part: RemoteStatus(remote=remote, oldest_uncopied_ms=None, waiting=None) for part, remote in remotes}
+
+
+class ArchiveSession:
+    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
+        self._client = client
+        self._mirror = TopicMirror(client, sink)
+        client.subscribe(m.PollTopics(), self._mirror.apply, "the bucket")
+
+    async def open(self) -> None:
+        """Open the tierer in archive mode, and return once the broker serves exactly the topics in the bucket."""
+        topics = await self._client.rpc.call(m.OpenArchive())
+        self._client.running.set()
+        removed = self._mirror.topics.keys() - {topic.topic_id for topic in topics}
+        self._mirror.apply(m.TopicChanges(topics, tuple(removed), None))
+
+    async def status(self) -> dict[PartitionId, RemoteStatus]:
+        return self._mirror.status()
+
+
+# --- Passes the bucket's topics and the Kafka broker's replicas to tierd's broker in watch mode. Event loop only.
+class TailTracker(Protocol):
+    """The broker component that tracks the partitions at whose end consumers are waiting."""
+
+    on_change: Callable[[tuple[PartitionId, ...]], None]
+    """Called with all of those partitions whenever the set changes."""
+
+
+class ReplicaSink(TopicSink, Protocol):
+    """The broker component that serves both the bucket's topics and Kafka's local files to clients."""
+
+    @property
+    def tails(self) -> TailTracker: ...
+
+    def mark_bucket_known(self) -> None:
+        """Record that all topics in the bucket have been reported."""
+
+    def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
+        """Add or update the local replicas *partitions*, and remove those in *removed*."""
+
+
+class WatchSession:
+    def __init__(self, client: TiererClient, sink: ReplicaSink) -> None:
+        self._client = client
+        self._sink = sink
+        self._mirror = TopicMirror(client, sink)
+        self._replicas: dict[PartitionId, FollowedPartition] = {}
+        self._unconfirmed: set[PartitionId] = set()
+        """Replicas that a previous tierer reported and the current one has not reported yet."""
+        self._tailed: tuple[PartitionId, ...] = ()
+        sink.tails.on_change = self._set_tailed
+        client.rpc.register(m.EndOffsetsChanged.handled_by(self._apply_end_offsets))
+        client.subscribe(m.PollTopics(), self._apply_topics, "the bucket")
+        client.subscribe(m.PollReplicas(), self._apply_replicas, "Kafka's log directories")
+
+    async def open(self) -> None:
+        """Open the tierer in watch mode.
+
+        Return without waiting for the first scan. After a restart, the topics known so far remain available.
+        """
+        await self._client.rpc.call(m.OpenWatch())
+        self._client.running.set()
+        self._client.stale_reason = None
+        self._unconfirmed = set(self._replicas)
+        self._set_tailed(self._tailed)
+
+    async def status(self) -> dict[PartitionId, RemoteStatus]:
+        """Return the upload status of partitions that the Kafka broker leads, and the last scan's result for others."""
+        led = await self._client.query_upload_status()
+        return self._mirror.status() | led
+
+    def _apply_topics(self, changes: m.TopicChanges) -> None:
+        self._mirror.apply(changes)
+        if changes.complete:
+            self._sink.mark_bucket_known()
+
+    def _apply_replicas(self, changes: m.ReplicaChanges) -> None:
+        self._unconfirmed.difference_update(replica.id for replica in changes.changed)
+        removed = set(changes.removed)
+        if changes.complete:
+            removed |= self._unconfirmed
+            self._unconfirmed = set()
+        for part in removed:
+            self._replicas.pop(part, None)
+        self._replicas.update((replica.id, replica) for replica in changes.changed)
+        self._sink.follow(changes.changed, removed)
+
+    def _apply_end_offsets(self, change: m.EndOffsetsChanged) -> None:
+        known = self._replicas  # an unknown replica is reported shortly, with its end offsets
+        updated = {part: with_ends(known[part], ends) for part, ends in change.ends.items() if part in known}
+        known.update(updated)
+        self._sink.follow(updated.values(), ())
+
+    def _set_tailed(self, parts: tuple[PartitionId, ...]) -> None:
+        self._tailed = parts
+        if self._client.ready:
+            self._client.rpc.notify(m.SetTailedPartitions(parts))

@@ -1,0 +1,1 @@
+"""Kafka's wire format: codecs for requests, responses and the records of internal topics. No I/O."""

@@ -1,0 +1,1 @@
+"""Selects, decodes and exports the records of an archive, without a broker."""

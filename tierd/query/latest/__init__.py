@@ -1,0 +1,1 @@
+"""`--latest-per-key`: reads the last record of each key."""

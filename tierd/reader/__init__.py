@@ -1,0 +1,1 @@
+"""Reads a bucket and never writes it: its catalog, listings, segments, write-ahead log and old versions."""

@@ -1,0 +1,1 @@
+"""Where a recovery ends each partition: at a consistent cut, or at `--until` and `--offsets`."""

@@ -1,1 +1,0 @@
-"""The logic of admin commands: `copy`, `evict`, `status`, `why`, `cost`, `plan`, `keys` and `relocate`."""

@@ -1,1 +1,0 @@
-"""Downloads an archived segment into Kafka's local files, completely or up to an offset."""

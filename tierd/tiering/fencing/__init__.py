@@ -1,0 +1,1 @@
+"""Decides which daemon may write to a bucket, and acquires the claim that says so."""

@@ -1,0 +1,1 @@
+"""Serves consumers from the bucket: downloads ranges of segments, validates and caches them, and reads ahead."""

@@ -1,1 +1,0 @@
-"""Archives the Kafka cluster's consumer group offsets and topic settings."""

@@ -1,1 +1,0 @@
-"""Value types and interfaces that the upload and retention components share with their callers."""

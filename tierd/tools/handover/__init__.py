@@ -1,1 +1,0 @@
-"""Exports a bucket's segments as `__remote_log_metadata` records, so that Kafka with Aiven's plugin can take over."""

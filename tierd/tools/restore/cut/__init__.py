@@ -1,1 +1,0 @@
-"""Chooses the offset at which each restored partition ends (its "cut"), so that no transaction is split."""

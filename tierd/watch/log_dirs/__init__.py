@@ -1,1 +1,0 @@
-"""Reads the Kafka broker's log directories and checkpoint files, and never writes them."""

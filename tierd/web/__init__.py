@@ -1,1 +1,0 @@
-"""The daemon's administrative interfaces: control socket, /health, /metrics and systemd notifications."""

@@ -1,1 +1,0 @@
-"""Encoding and decoding of the Kafka wire protocol. This package does no I/O."""

@@ -115,8 +115,7 @@ class CopyCommand:
     async def publish(self) -> tuple[CommandOutcome, str] | None:
         """Write pending heads and topic files. Returns the outcome if that fails."""
         for _ in range(_MAX_ATTEMPTS):
-            # Shielded: a timeout must not abandon a head that is being written.
-            error = await asyncio.shield(asyncio.ensure_future(self._publisher.flush()))
+            error = await self._publisher.flush_shielded()
             if error is None:
                 return None
             if (refused := result_if_unclaimed(self._context.claim)) is not None:

@@ -212,3 +212,25 @@ def test_corrupt_topic_file_does_not_prevent_startup(tmp_path: Path, caplog: pyt
 
     with caplog.at_level(logging.ERROR):
         run_with_tierer(tmp_path, work)
+
+
+def test_shutdown_waits_for_the_flush_of_a_cancelled_copy(tmp_path, monkeypatch):
+    async def work(harness):
+        started, dirty = asyncio.Event(), []
+
+        async def flush_slowly():
+            started.set()
+            while not harness.tierer.context.stopping:
+                await asyncio.sleep(0)
+            await asyncio.sleep(0.05)
+            dirty.append(harness.catalog.dirty_heads())
+
+        await harness.open(run_identity())
+        monkeypatch.setattr(harness.tierer.publisher, "flush", flush_slowly)
+        copy = asyncio.create_task(harness.tierer.copy_command.publish())
+        await started.wait()
+        copy.cancel()
+        await harness.tierer.close()
+        assert dirty == [[]]
+
+    run_with_tierer(tmp_path, work)

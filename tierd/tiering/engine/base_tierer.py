@@ -295,6 +295,7 @@ class BaseTierer:
         await self._on_stopping()
         self.context.bucket.store.close()
         await self.scheduler.close()
+        await self.publisher.close()
         await self.context.pages.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.context.catalog.close()

@@ -59,6 +59,7 @@ class MetadataPublisher:
         """How many times `_next_updated_ms` has begun to record a value."""
         self._recorded = (0, 0)
         """The number and the value of the last one that it has recorded."""
+        self._shielded: set[asyncio.Task[TierdError | OSError | None]] = set()
         self._quarantined: dict[tuple[TopicPartition, str], bytes] = {}
         self.last_error: TierdError | OSError | None = None
         """The error of the most recent failed write. Any successful write clears BucketFull."""
@@ -107,6 +108,17 @@ class MetadataPublisher:
         if await self.catch_up():
             return None
         return self.last_error or RemoteUnavailable(self._context.claim_status.why_not_owned)
+
+    async def flush_shielded(self) -> TierdError | OSError | None:
+        """Like `flush`, but cancelling the caller does not abandon a head that is being written."""
+        task = asyncio.create_task(self.flush())
+        self._shielded.add(task)
+        task.add_done_callback(self._shielded.discard)
+        return await asyncio.shield(task)
+
+    async def close(self) -> None:
+        """Wait for the flushes whose callers are gone, because they use the catalog. Close the store first."""
+        await asyncio.gather(*self._shielded, return_exceptions=True)
 
     async def flush_on_shutdown(self) -> None:
         """Write what is dirty, within a short timeout. The next startup writes whatever remains."""

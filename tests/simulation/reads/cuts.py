@@ -73,10 +73,18 @@ def check_consistent(reader, topics, recovered, cut):
     end_ms = min(cut["time_ms"], cut["end_ms"]) - CLOCK_SKEW_MS
     for topic in topics:
         found = {topic.find_entry(record) for records in recovered[topic].values() for record in records}
+        postdated = _find_postdated_batches(topic, cut, end_ms)
         for entry in topic.list_written():
             is_due = entry.transaction is None and entry.acknowledged_ms < end_ms and not entry.is_deleted_in_kafka
-            if is_due and entry not in found:
+            if is_due and entry not in found and (entry.partition, entry.acknowledged_ms) not in postdated:
                 raise Violation(f"9: {reader} lacks {entry}, acknowledged at {entry.acknowledged_ms}. Its cut: {cut}")
+
+
+def _find_postdated_batches(topic, cut, end_ms):
+    """Return the partition and time of each batch that its producer has dated after the cut, where the cut says that it
+    had no other evidence. The archive is the same as if that batch had been written at its timestamp."""
+    late = (entry for entry in topic.list_written() if entry.timestamp_ms >= end_ms)
+    return {(e.partition, e.acknowledged_ms) for e in late if f"{topic}-{e.partition}" in cut["by_timestamps"]}
 
 
 def check_omitted(reader, topics, live, cut):

@@ -17,6 +17,7 @@ PAGES = [
     *(ROOT / "bench").glob("*.md"),
     *(ROOT / "docs").rglob("*.md"),
     *(ROOT / "tests").glob("*.md"),
+    *(ROOT / "tests").glob("*/README.md"),
     *(ROOT / "storage").glob("*.md"),
     *(ROOT / "remote").glob("*.md"),
 ]

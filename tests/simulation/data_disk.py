@@ -36,7 +36,7 @@ class DataDisk:
         self._pwrite, self._statvfs, self._fsync = os.pwrite, os.statvfs, os.fsync
         os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
         os.fdatasync = self._sync
-        PosixDisk.fsync_files = fsync_each  # the C module would bypass `os.fsync`
+        PosixDisk.fsync_files = fsync_each  # the compiled module would bypass `os.fsync`
         stage = SegmentUploader.stage
         SegmentUploader.stage = lambda uploader: self._require_durable(uploader._path) or stage(uploader)
 

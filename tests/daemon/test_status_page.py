@@ -38,14 +38,14 @@ def make_tierer(reply):
 
 
 def test_node_reports_and_cost_are_queried_once_a_minute(broker):
-    replies = {m.GetFleet: m.Fleet((), {}), m.GetConditions: m.Conditions((), ())}
-    tierer = make_tierer(lambda request: replies.get(type(request), ()))
+    replies = {"get_fleet": m.Fleet((), {}), "get_conditions": m.Conditions((), ())}
+    tierer = make_tierer(lambda request: replies.get(request.name, ()))
     source = SnapshotSource(broker.broker, tierer, list)
     for _ in range(61):
         assert broker.run(source.get()).summary.verdict == "ok"
         broker.broker.partitions.clock.advance(1_000)
-    counts = Counter(type(call.args[0]) for call in tierer.call.call_args_list)
-    assert [counts[request] for request in (m.GetConditions, m.GetFleet, m.GetUsage)] == [13, 2, 2]
+    counts = Counter(call.args[0].name for call in tierer.call.call_args_list)
+    assert [counts[request.name] for request in (m.get_conditions, m.get_fleet, m.get_usage)] == [13, 2, 2]
 
 
 def test_tierer_that_does_not_reply_is_not_ok(broker):

@@ -3,22 +3,19 @@
 import asyncio
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import pytest
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
-from tierd.ipc.rpc import Call, CallFailed, Cancel, Request, RpcPeer, StreamingRequest, pack
+from tierd.ipc.rpc import Call, CallFailed, Procedure, RpcPeer, cancel, pack, with_progress
 
 
-@dataclass(frozen=True)
-class Double(Request[int]):
-    value: int
+@Procedure
+def double(value: int, /) -> int: ...
 
 
-@dataclass(frozen=True)
-class Count(StreamingRequest[str, int]):
-    pass
+@with_progress(int)
+def count() -> str: ...
 
 
 def connected_peers() -> tuple[RpcPeer, RpcPeer]:
@@ -34,17 +31,17 @@ def connected_peers() -> tuple[RpcPeer, RpcPeer]:
 
 
 def test_call_returns_the_reply_or_raises_the_handlers_error() -> None:
-    def double(request: Double, _: Call) -> int:
-        if request.value < 0:
+    def handle(value: int) -> int:
+        if value < 0:
             raise DiskFull("no space")
-        return 2 * request.value
+        return 2 * value
 
     async def run() -> None:
         client, server = connected_peers()
-        server.register(Double.handled_by(double))
-        assert await asyncio.gather(client.call(Double(1)), client.call(Double(2))) == [2, 4]
+        server.register(double.handled_by(handle))
+        assert await asyncio.gather(client.call(double(1)), client.call(double(2))) == [2, 4]
         with pytest.raises(DiskFull, match="no space"):
-            await client.call(Double(-1))
+            await client.call(double(-1))
 
     asyncio.run(run())
 
@@ -52,12 +49,12 @@ def test_call_returns_the_reply_or_raises_the_handlers_error() -> None:
 def test_request_fails_without_a_handler_and_after_stop_serving() -> None:
     async def run() -> None:
         client, server = connected_peers()
-        server.register(Double.handled_by(lambda request, _: 2 * request.value))
-        with pytest.raises(CallFailed, match="Count has no handler"):
-            await client.call(Count())
+        server.register(double.handled_by(lambda value: 2 * value))
+        with pytest.raises(CallFailed, match="count has no handler"):
+            await client.call(count())
         server.stop_serving()
-        with pytest.raises(CallFailed, match="Double has no handler"):
-            await client.call(Double(1))
+        with pytest.raises(CallFailed, match="double has no handler"):
+            await client.call(double(1))
 
     asyncio.run(run())
 
@@ -69,7 +66,7 @@ def test_progress_callback_that_returns_false_cancels_the_call_and_still_gets_th
         received.append(number)
         return number < 2
 
-    async def count(request: Count, call: Call) -> str:
+    async def handle(call: Call) -> str:
         number = 0
         while not call.cancelled:
             call.send_progress(number)
@@ -79,8 +76,8 @@ def test_progress_callback_that_returns_false_cancels_the_call_and_still_gets_th
 
     async def run() -> None:
         client, server = connected_peers()
-        server.register(Count.handled_by(count))
-        assert await client.stream(Count(), on_progress) == "cancelled"
+        server.register(count.handled_with_call(handle))
+        assert await client.stream(count(), on_progress) == "cancelled"
 
     asyncio.run(run())
     assert received == [0, 1, 2]
@@ -91,20 +88,20 @@ def test_reply_to_an_exited_process_is_not_delivered_to_its_successor() -> None:
         sent: list[bytes] = []
         release = asyncio.Event()
 
-        async def double(request: Double, _: Call) -> int:
+        async def handle(value: int) -> int:
             await release.wait()
-            return 2 * request.value
+            return 2 * value
 
         server = RpcPeer("the client", lambda body, fds: sent.append(body), RemoteUnavailable)
-        server.register(Double.handled_by(double))
-        server.receive(pack("Double", 1, Double(1)), [])
-        outgoing = asyncio.create_task(server.call(Double(0)))
+        server.register(double.handled_by(handle))
+        server.receive(pack("double", 1, ((1,), {})), [])
+        outgoing = asyncio.create_task(server.call(double(0)))
         await asyncio.sleep(0)
         server.connection_lost()
         with pytest.raises(RemoteUnavailable, match="the client exited"):
             await outgoing
         sent.clear()
-        server.receive(b'["Double",1,{"value":5}]', [])
+        server.receive(pack("double", 1, ((5,), {})), [])
         release.set()
         await asyncio.gather(*server._tasks)
         assert sent == [pack("reply", 1, 10)]
@@ -119,7 +116,7 @@ def test_cancelled_call_closes_the_descriptors_of_its_reply(order: tuple[str, st
     async def run() -> None:
         sent: list[bytes] = []
         client = RpcPeer("the server", lambda body, fds: sent.append(body), RemoteUnavailable)
-        call = asyncio.create_task(client.call_for_fds(Double(1)))
+        call = asyncio.create_task(client.call_for_fds(double(1)))
         await asyncio.sleep(0)
         for event in order:  # both happen before the caller resumes
             if event == "reply":
@@ -128,7 +125,7 @@ def test_cancelled_call_closes_the_descriptors_of_its_reply(order: tuple[str, st
                 call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        assert sent[-1] == pack("Cancel", 0, Cancel(1))
+        assert sent[-1] == pack("cancel", 0, cancel(1)[1:])
 
     asyncio.run(run())
     with open(read_end, "rb", buffering=0) as pipe:

@@ -18,7 +18,6 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.daemon.tierer import messages
 from tierd.daemon.tierer.watch import WatchModeHandlers
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.interface.command_results import CommandOutcome
@@ -295,7 +294,7 @@ def test_copy_waits_for_the_segments_after_a_partial_one(tmp_path: Path) -> None
             write_partition(watched.log_dir, str(FIRST), (0, 5, 7, 9, 10))
             watched.cluster.lead(FIRST, 10)
             handlers = WatchModeHandlers(Mock(), watched.tierer, Mock())
-            result = await handlers._copy(messages.Copy(wait=True, timeout_ms=30_000), Mock())
+            result = await handlers._copy(Mock(), wait=True, timeout_ms=30_000, roll=False)
             assert (result.outcome, result.segments, watched.copied_to(FIRST)) == (CommandOutcome.DONE, 3, 9)
 
     asyncio.run(run())

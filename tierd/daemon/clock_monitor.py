@@ -58,7 +58,7 @@ class ClockMonitor:
         return None if self._bucket_offset_ms is None else self._clock.monotonic_ms() + self._bucket_offset_ms
 
     async def _check(self) -> None:
-        bucket_ms = None if self._tierer is None else await self._tierer.query(m.GetBucketTime())
+        bucket_ms = None if self._tierer is None else await self._tierer.query(m.get_bucket_time())
         if bucket_ms is not None:
             self._bucket_offset_ms = bucket_ms - self._clock.monotonic_ms()
         verdict = self._guard.check()

@@ -8,7 +8,6 @@ listener depends on the result.
 import asyncio
 import logging
 from contextlib import suppress
-from dataclasses import replace
 
 from tierd.base.errors import DiskFull
 from tierd.base.retry import Backoff
@@ -18,6 +17,7 @@ from tierd.config.modes import mode_of
 from tierd.config.validation import Protection, find_refused_listeners
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient
+from tierd.ipc.rpc import Request
 from tierd.recovery.protection import find_protection, record_protection
 from tierd.remote.format.views import ClaimState
 
@@ -52,7 +52,7 @@ class ListenerGuard:
         if not is_recovery and self._mode.writes_bucket:
             await self._poll(self._tierer)
             return
-        await self._apply(await self._tierer.call(replace(self._request, must_decide=True)))
+        await self._apply(await self._tierer.call(self._build_request(must_decide=True)))
         self._has_read_bucket = True
 
     async def run(self) -> None:
@@ -65,9 +65,8 @@ class ListenerGuard:
             await self._poll(self._tierer)
         await asyncio.Event().wait()
 
-    @property
-    def _request(self) -> m.ReadProtection:
-        return m.ReadProtection(includes_owner=not self._mode.writes_bucket)
+    def _build_request(self, *, must_decide: bool) -> Request[Protection]:
+        return m.read_protection(includes_owner=not self._mode.writes_bucket, must_decide=must_decide)
 
     def _depends_on_bucket(self) -> bool:
         if self._mode.accepts_writes and (self._has_read_bucket or not replaces_kafka(self._registry)):
@@ -79,7 +78,7 @@ class ListenerGuard:
         return bool(at_risk.keys() - self._broker.listeners.refused.keys())
 
     async def _poll(self, tierer: TiererClient) -> None:
-        if (found := await tierer.query(self._request)) is not None:
+        if (found := await tierer.query(self._build_request(must_decide=False))) is not None:
             self._has_read_bucket = True
             await self._apply(found)
 

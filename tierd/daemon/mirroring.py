@@ -99,25 +99,25 @@ class Mirroring:
         if (known_id := registry_state.source_cluster_id(registry)) is not None:
             require_source_cluster(str(self._broker.settings.state_dir), known_id, cluster_id)
             return False
-        is_first = await self._tierer.call_while_responsive(m.BindSourceCluster(cluster_id))
+        is_first = await self._tierer.call_while_responsive(m.bind_source_cluster(cluster_id))
         await asyncio.to_thread(registry_state.record_source_cluster_id, registry, cluster_id)
         return is_first
 
     async def record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
-        await self._tierer.call_while_responsive(m.RecordUnverified(tuple(ranges)))
+        await self._tierer.call_while_responsive(m.record_unverified(tuple(ranges)))
 
     async def find_recovery_point(self, part: PartitionId) -> int | None:
-        return await self._tierer.query(m.GetRecoveryPoint(part))
+        return await self._tierer.query(m.get_recovery_point(part))
 
     async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
-        return await self._tierer.call_while_responsive(m.GetDeleteRetention(topic_id, since_ms))
+        return await self._tierer.call_while_responsive(m.get_delete_retention(topic_id, since_ms))
 
     async def find_source_id(self, topic_id: Uuid) -> Uuid | None:
-        return await self._tierer.call_while_responsive(m.GetSourceTopicId(topic_id))
+        return await self._tierer.call_while_responsive(m.get_source_topic_id(topic_id))
 
     async def refetch(self, topic: str, *, dry_run: bool) -> dict[str, object]:
         """See `Mirror.refetch`."""
-        unverified = {item.part for item in await self._tierer.query(m.GetUnverified()) or ()}
+        unverified = {item.part for item in await self._tierer.query(m.get_unverified()) or ()}
         return await self.fetcher.refetch(topic, dry_run=dry_run, unverified=unverified)
 
     async def copy(
@@ -263,7 +263,7 @@ class MirrorReporter:
         With *writes_report*, wait for an attempt to write the node report.
         """
         try:
-            await self.tierer.call(m.ReportSource(describe_source(self.progress()), writes_report))
+            await self.tierer.call(m.report_source(describe_source(self.progress()), writes_report=writes_report))
         except RemoteUnavailable as error:
             log.debug("cannot pass the mirror's progress to the tierer: %s", error)
 
@@ -272,12 +272,12 @@ class MirrorReporter:
         async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
             await self.refresh_metadata()
         await self.send()
-        await self.tierer.call(m.BeginCopy(timeout_ms))
+        await self.tierer.call(m.begin_copy(timeout_ms))
 
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable."""
         await self.send()
-        result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
+        result = await self.tierer.call(m.archive_source_metadata(result, timeout_ms, required=required))
         if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             await self._advance_samples(self.clock.now_ms())
             await self.send(writes_report=True)

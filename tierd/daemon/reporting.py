@@ -45,7 +45,7 @@ class CoverageReporter:
         if only_if_changed and (state == self._written or not state[1]):
             return
         try:
-            await self.tierer.call(m.WriteCoverage(self._build_report(reasons)))
+            await self.tierer.call(m.write_coverage(self._build_report(reasons)))
         except (TierdError, OSError) as error:
             log.debug("cannot write the recovery points to tierd/coverage.json: %s", error)
         else:
@@ -95,26 +95,26 @@ class MetadataBackupClient:
         return self._tierer.claim
 
     async def save_groups(self, raw: bytes) -> None:
-        await self._tierer.call(m.WriteBackup(Series.GROUPS, raw))
+        await self._tierer.call(m.write_backup(Series.GROUPS, raw))
 
     async def newest_groups(self) -> GroupFile | None:
         """Return the newest intact group offset backup, or None."""
-        raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
+        raw = await self._tierer.call(m.read_backup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest backup of the group offsets")
 
     async def newest_kafka_access(self) -> KafkaAccessFile | None:
         """Return the newest ACLs and quotas that were archived from Kafka, or None. Raise CorruptFile."""
-        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.ACCESS))
+        raw = await self._tierer.call(m.read_kafka_snapshot(KafkaSeries.ACCESS))
         return None if raw is None else parse_kafka_access(raw, "Kafka's newest ACLs and quotas")
 
     async def newest_kafka_topics(self) -> KafkaTopicFile | None:
-        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.TOPICS))
+        raw = await self._tierer.call(m.read_kafka_snapshot(KafkaSeries.TOPICS))
         return None if raw is None else parse_kafka_topics(raw, "Kafka's newest topic settings")
 
     async def save_access(self, raw: bytes) -> None:
-        await self._tierer.call(m.WriteBackup(Series.ACCESS, raw))
+        await self._tierer.call(m.write_backup(Series.ACCESS, raw))
 
     async def newest_access(self) -> AccessFile | None:
         """Return the newest ACL and quota backup, or None. Raise CorruptFile if it cannot be parsed."""
-        raw = await self._tierer.call(m.ReadBackup(Series.ACCESS))
+        raw = await self._tierer.call(m.read_backup(Series.ACCESS))
         return None if raw is None else parse_access(raw, "the newest backup of the ACLs and quotas")

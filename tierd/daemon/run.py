@@ -396,7 +396,7 @@ async def warn_of_split_groups(broker: Broker, tierer: TiererClient) -> None:
     """Check the broker's groups every `remote.refresh.interval.ms`, until cancelled."""
 
     async def count_nodes() -> int:
-        fleet = await tierer.call(m.GetFleet())
+        fleet = await tierer.call(m.get_fleet())
         return len({broker.settings.node_id, *fleet.unreadable, *(report.node for report in fleet.nodes)})
 
     warning = SplitGroupWarning(broker.components.coordinator.loaded_group_ids, count_nodes)

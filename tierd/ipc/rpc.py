@@ -1,10 +1,10 @@
 """Typed, bidirectional RPC between two tierd processes.
 
-Messages are frozen dataclasses. A `Request[Reply]` declares the type of its reply, so mypy checks both the caller and
-the handler. A `Notification` has no reply.
+A `Procedure` is declared once, as a function without a body. Calling it builds a `Request`, and its handler takes the
+same arguments, so mypy checks both the caller and the handler. A `Notice` is declared likewise, and has no reply.
 
 On the wire, each message is the sender's release and the pickled tuple `(kind, call id, body)`, where the kind is
-"reply", "error", "progress" or the class name. Class names must therefore be unique. Unpickling can run code, so use
+"reply", "error", "progress" or the procedure's name. Names must therefore be unique. Unpickling can run code, so use
 this only on the private socket pair between a process and its child.
 """
 
@@ -16,7 +16,7 @@ import pickle
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Any, Self
+from typing import Any, Concatenate, NamedTuple
 
 from tierd import __version__
 from tierd.base.errors import (
@@ -35,9 +35,6 @@ from tierd.ipc.channel import ChannelClosed
 log = logging.getLogger(__name__)
 
 
-Route = tuple[type, Callable[..., Any]]
-"""A message class and its handler, as returned by `handled_by`."""
-
 _PRESERVED_ERRORS = {
     error.__name__: error
     for error in (RemoteUnavailable, ArchiveNotFound, StartRefused, Archived, DiskFull, UsageError)
@@ -49,31 +46,75 @@ class BadMessage(TierdError):
     """The other process is a different release of tierd, or has a bug."""
 
 
-class Notification:
+class Message(NamedTuple):
+    """The name of a procedure or a notice, and its arguments."""
+
+    name: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+class Notification(Message):
     """A one-way message. Its handler runs as soon as it arrives, so notifications are applied in order."""
 
-    @classmethod
-    def handled_by(cls, handler: Callable[[Self], None]) -> Route:
-        return cls, handler
+
+class Request[Reply, Progress = Any](Message):
+    """A message that is answered with any number of *Progress* values, and then a *Reply* or an error.
+
+    Each request is handled in a task of its own.
+    """
 
 
-class Request[Reply]:
-    """A message that is answered with a *Reply* or an error. Each request is handled in a task of its own."""
-
-    @classmethod
-    def handled_by(cls, handler: Callable[[Self, Call], Awaitable[Reply] | Reply]) -> Route:
-        return cls, handler
-
-
-class StreamingRequest[Reply, Progress](Request[Reply]):
-    """A request whose handler sends any number of *Progress* values before it replies."""
+class Route(NamedTuple):
+    name: str
+    handler: Callable[..., Any]
+    is_notice: bool = False
+    takes_call: bool = False
 
 
-@dataclass(frozen=True)
-class Cancel(Notification):
+class Procedure[**P, Reply, Progress = Any]:
+    """A decorator that declares a request by the signature of a function."""
+
+    def __init__(self, declaration: Callable[P, Reply]) -> None:
+        self.name = declaration.__name__
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Request[Reply, Progress]:
+        return Request(self.name, args, kwargs)
+
+    def handled_by(self, handler: Callable[P, Awaitable[Reply] | Reply]) -> Route:
+        return Route(self.name, handler)
+
+    def handled_with_call(self, handler: Callable[Concatenate[Call, P], Awaitable[Reply] | Reply]) -> Route:
+        """For a handler that sends progress, passes descriptors, or polls for its cancellation."""
+        return Route(self.name, handler, takes_call=True)
+
+
+class with_progress[Progress]:
+    """A decorator that declares a `Procedure` whose handler sends values of *kind* before it replies."""
+
+    def __init__(self, kind: type[Progress]) -> None:
+        pass
+
+    def __call__[**P, Reply](self, declaration: Callable[P, Reply]) -> Procedure[P, Reply, Progress]:
+        return Procedure(declaration)
+
+
+class Notice[**P]:
+    """A decorator that declares a notification by the signature of a function."""
+
+    def __init__(self, declaration: Callable[P, None]) -> None:
+        self.name = declaration.__name__
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Notification:
+        return Notification(self.name, args, kwargs)
+
+    def handled_by(self, handler: Callable[P, None]) -> Route:
+        return Route(self.name, handler, is_notice=True)
+
+
+@Notice
+def cancel(call_id: int, /) -> None:
     """The caller no longer needs the result of a call. By default this only sets `Call.cancelled`."""
-
-    call_id: int
 
 
 @dataclass(slots=True)
@@ -158,13 +199,13 @@ class RpcPeer:
         self._pending: dict[int, _PendingCall] = {}
         self._handling: dict[int, tuple[Call, asyncio.Task[None]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self.register(Cancel.handled_by(self._mark_cancelled))
+        self.register(cancel.handled_by(self._mark_cancelled))
 
     # --- outgoing ----------------------------------------------------------------------------------------------------
     async def call[Reply](
         self, request: Request[Reply], *, fds: Sequence[int] = (), on_reply: Callable[[Reply], None] | None = None
     ) -> Reply:
-        """Send *request* with the descriptors *fds* and return its reply. Cancelling the call sends `Cancel`.
+        """Send *request* with the descriptors *fds* and return its reply. Cancelling the call sends `cancel`.
 
         *on_reply* runs before any later message is handled, whereas the caller resumes only after that.
         """
@@ -175,14 +216,14 @@ class RpcPeer:
         return await self._exchange(request)
 
     async def stream[Reply, Progress](
-        self, request: StreamingRequest[Reply, Progress], on_progress: Callable[[Progress], bool | None]
+        self, request: Request[Reply, Progress], on_progress: Callable[[Progress], bool | None]
     ) -> Reply:
-        """Like `call`. If *on_progress* returns False, send `Cancel`, ignore further progress and await the reply."""
+        """Like `call`. If *on_progress* returns False, send `cancel`, ignore further progress and await the reply."""
         return (await self._exchange(request, on_progress=on_progress))[0]
 
     def notify(self, notification: Notification) -> None:
         """Send *notification*, or drop it if the other process is not running."""
-        self._post(type(notification).__name__, 0, notification)
+        self._post(notification.name, 0, notification[1:])
 
     async def _exchange[Reply](
         self,
@@ -194,14 +235,14 @@ class RpcPeer:
         call_id, future = next(self._call_ids), asyncio.get_running_loop().create_future()
         self._pending[call_id] = pending = _PendingCall(future, on_reply, on_progress)
         try:
-            self._send(pack(type(request).__name__, call_id, request), fds)
+            self._send(pack(request.name, call_id, request[1:]), fds)
             return await pending.future
         except ChannelClosed as error:
             raise self._unavailable(f"{self._peer_name} is not running") from error
         except asyncio.CancelledError:
             if future.done() and not future.cancelled() and future.exception() is None:
                 _close_all(future.result()[1])  # the reply arrived, but the caller was cancelled before it resumed
-            self.notify(Cancel(call_id))
+            self.notify(cancel(call_id))
             raise
         finally:
             del self._pending[call_id]
@@ -215,7 +256,7 @@ class RpcPeer:
     # --- incoming ----------------------------------------------------------------------------------------------------
     def register(self, *routes: Route) -> None:
         """Add handlers, replacing any earlier handlers of the same messages."""
-        self._routes.update((route[0].__name__, route) for route in routes)
+        self._routes.update((route.name, route) for route in routes)
 
     def receive(self, raw: bytes, fds: list[int]) -> None:
         """Handle one incoming message. Raise BadMessage if it is from another release or an unknown notification."""
@@ -223,11 +264,11 @@ class RpcPeer:
         if kind in ("reply", "error", "progress"):
             self._receive_response(kind, call_id, body, fds)
         elif kind in self._routes:
-            _, handler = self._routes[kind]
-            if isinstance(body, Request):
-                self._start_handler(handler, body, call_id, fds)
+            route, (args, kwargs) = self._routes[kind], body
+            if route.is_notice:
+                route.handler(*args, **kwargs)
             else:
-                handler(body)
+                self._start_handler(route, args, kwargs, call_id, fds)
         elif call_id:
             error = ErrorReply("UnsupportedRequest", f"{kind} has no handler in this mode or state")
             self._post("error", call_id, error)
@@ -246,14 +287,16 @@ class RpcPeer:
             pending.future.set_result((body, fds))
         elif pending.on_progress is not None and pending.on_progress(body) is False:
             pending.on_progress = None
-            self.notify(Cancel(call_id))
+            self.notify(cancel(call_id))
 
-    def _start_handler(self, handler: Callable[..., Any], request: Request[Any], call_id: int, fds: list[int]) -> None:
+    def _start_handler(
+        self, route: Route, args: tuple[Any, ...], kwargs: dict[str, Any], call_id: int, fds: list[int]
+    ) -> None:
         call = Call(call_id, fds, lambda progress: self._post("progress", call_id, progress))
 
         async def handle() -> None:
             try:
-                reply = handler(request, call)
+                reply = route.handler(call, *args, **kwargs) if route.takes_call else route.handler(*args, **kwargs)
                 kind, body = "reply", await reply if inspect.isawaitable(reply) else reply
             except (TierdError, OSError) as error:
                 kind, body = "error", ErrorReply.from_error(error)
@@ -271,9 +314,9 @@ class RpcPeer:
         self._tasks.add(task)
         task.add_done_callback(finish)
 
-    def _mark_cancelled(self, cancel: Cancel) -> None:
-        if cancel.call_id in self._handling:
-            self._handling[cancel.call_id][0].cancelled = True
+    def _mark_cancelled(self, call_id: int) -> None:
+        if call_id in self._handling:
+            self._handling[call_id][0].cancelled = True
 
     def cancel_handler(self, call_id: int) -> None:
         """Cancel the task that is handling a call, if there is one. No reply is sent."""
@@ -282,7 +325,7 @@ class RpcPeer:
 
     def stop_serving(self) -> None:
         """Reject further requests, and cancel all running handlers except the one that calls this method."""
-        self._routes = {kind: route for kind, route in self._routes.items() if issubclass(route[0], Notification)}
+        self._routes = {kind: route for kind, route in self._routes.items() if route.is_notice}
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
 

@@ -285,7 +285,7 @@ def test_run_continues_only_an_end_of_its_own_history(host):
 
 def test_unreadable_partition_is_reported_and_does_not_stop_the_others(host):
     def list_failed():
-        failures = host.boot.run(host.boot.tierer.call(m.GetFailures()))
+        failures = host.boot.run(host.boot.tierer.call(m.get_failures()))
         return [failure.partition for failure in failures if failure.operation is Operation.WAL]
 
     intact, damaged = host.create(2)
@@ -380,7 +380,7 @@ def test_topic_that_is_deleted_during_the_plan_leaves_the_cut_one_instant(host, 
     assert during_plan(change).left_out == (deleted.id,)
     rows = map(host.find_row, (before, deleted, after))
     assert [(row.logged_end, row.log_end) for row in rows] == [(2, 2), (0, 2), (2, 2)]
-    assert not host.boot.run(host.boot.tierer.call(m.GetFailures()))
+    assert not host.boot.run(host.boot.tierer.call(m.get_failures()))
     host.cut()
     assert host.check_logged(after) == [(0, 2), (2, 4)]
     assert not host.wal.status().behind

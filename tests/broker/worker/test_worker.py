@@ -15,7 +15,6 @@ from kit.harnesses.compaction import COMPACTED, plan, records
 from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
-from tierd.broker.worker import handlers as m
 from tierd.broker.worker.client import WorkerClient
 from tierd.ipc.rpc import pack, unpack
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
@@ -158,10 +157,10 @@ def test_job_errors_are_raised_in_the_broker(written: tuple[LogDirectory, Log, K
 
 def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
-    message = m.Clean(job_of(log, history))
-    assert message.job.aborted
-    assert message.job.last_batches
-    assert unpack(pack("Clean", 7, message))[2] == message
+    job = job_of(log, history)
+    assert job.aborted
+    assert job.last_batches
+    assert unpack(pack("clean_partition", 7, job))[2] == job
 
 
 def test_validation_in_the_worker_matches_local_validation() -> None:

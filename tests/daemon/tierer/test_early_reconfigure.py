@@ -3,7 +3,6 @@
 import asyncio
 from unittest.mock import Mock
 
-from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.process import TiererProcess
 
 
@@ -11,9 +10,9 @@ def test_hook_that_is_registered_after_a_reconfiguration_receives_it():
     applied = []
 
     async def assemble(process, options):
-        process._reconfigure(m.Reconfigure("changed"), None)
+        process._reconfigure("changed")
         process.reconfigure_hooks.append(applied.append)
 
     process = TiererProcess(Mock(), assemble, Mock(), Mock(), Mock())
-    asyncio.run(process._configure(m.Configure("initial"), None))
+    asyncio.run(process._configure("initial"))
     assert applied == ["changed"]

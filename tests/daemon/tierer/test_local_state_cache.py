@@ -42,7 +42,7 @@ def test_changes_during_startup_are_sent_once_afterwards() -> None:
     tierer.open = True
     tierer.cache.flush()
     tierer.cache.flush()
-    assert tierer.received == [m.TopicChanged(topic(KEPT, a="2"))]
+    assert tierer.received == [m.topic_changed(topic(KEPT, a="2"))]
 
 
 def test_change_is_sent_at_once_and_kept_for_the_next_tierer() -> None:
@@ -51,10 +51,10 @@ def test_change_is_sent_at_once_and_kept_for_the_next_tierer() -> None:
     tierer.cache.topic_changed(topic(KEPT))
     tierer.cache.topic_deleted("t", KEPT, 1, deleted_ms=7)
     first, second = tierer.received
-    assert first == m.TopicChanged(topic(KEPT))
-    assert isinstance(second, m.TopicChanged)
-    assert (second.state.deleted_ms, second.state.created_ms) == (7, 1)
-    assert tierer.topics_at_start() == [second.state]
+    assert first == m.topic_changed(topic(KEPT))
+    (state,) = second.args
+    assert (second.name, state.deleted_ms, state.created_ms) == ("topic_changed", 7, 1)
+    assert tierer.topics_at_start() == [state]
 
 
 def test_removed_topic_is_reported_without_a_tombstone_and_then_forgotten() -> None:
@@ -63,4 +63,4 @@ def test_removed_topic_is_reported_without_a_tombstone_and_then_forgotten() -> N
     tierer.cache.topic_removed(GONE)
     tierer.open = True
     tierer.cache.flush()
-    assert (tierer.received, tierer.topics_at_start()) == ([m.TopicRemoved(GONE)], [topic(KEPT)])
+    assert (tierer.received, tierer.topics_at_start()) == ([m.topic_removed(GONE)], [topic(KEPT)])

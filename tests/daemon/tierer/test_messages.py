@@ -20,7 +20,16 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.config.validation import Protection
 from tierd.daemon.tierer import messages as m
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
-from tierd.ipc.rpc import BadMessage, CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, unpack
+from tierd.ipc.rpc import (
+    BadMessage,
+    CallFailed,
+    ErrorReply,
+    Notice,
+    Procedure,
+    RpcPeer,
+    pack,
+    unpack,
+)
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.reader.catalog.status_queries import RefusedDelete
 from tierd.reader.inventory.open_notices import OpenNotices
@@ -188,124 +197,124 @@ def samples() -> list[tuple[Any, ...]]:
     )
     swept = SweepResult(outcome=CommandOutcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))
     return [
-        (m.Configure(TiererOptions(remote=remote, state_dir=Path("/s"))), None),
-        (m.Reconfigure(TiererOptions(remote=remote, state_dir=Path("/s"), disk_drop_bytes=3)), None),
-        (m.Ping(), m.Health(4, 5, failed_uploads=1, latencies=(Latencies("GetObject", (1, 0), 3),))),
-        (m.Stop(), None),
-        (m.GetUsage("2026-12"), (UsageRow("2026-12", "t", "PutObject", 1, 2, 3),)),
-        (m.Read(PART, 4, 5, 6, True), m.ReadResult(3, (m.ReadSpan(0, 1, 2),), (AbortedTxn(1, 2),), None)),
-        (m.ReleaseRead(3),),
-        (m.FindTimestamp(PART, 4, 5, 6), TimestampOffset(1, 2, None)),
-        (m.FindLargestTimestamp(PART, 4, 5), None),
-        (m.GetStatus(), None, (RemoteStatus(remote=REMOTE, oldest_uncopied_ms=None, waiting=WAITING),)),
-        (m.GetConditions(), m.Conditions(("note",), (REFUSED,))),
-        (m.GetFailures(), (FAILURE,)),
-        (m.ProbeConditionalWrites(), True),
-        (m.CheckTopicName("orders"), None),
-        (m.Copy(), RESULT, PROGRESS),
-        (m.PlanCopy(), RESULT),
-        (m.ListKeys(), (KEY,)),
-        (m.RotateKeys(), RESULT, PROGRESS),
-        (m.SweepBucket(True), swept, PROGRESS),
+        (m.configure(TiererOptions(remote=remote, state_dir=Path("/s"))), None),
+        (m.reconfigure(TiererOptions(remote=remote, state_dir=Path("/s"), disk_drop_bytes=3)), None),
+        (m.ping(), m.Health(4, 5, failed_uploads=1, latencies=(Latencies("GetObject", (1, 0), 3),))),
+        (m.stop(), None),
+        (m.get_usage("2026-12"), (UsageRow("2026-12", "t", "PutObject", 1, 2, 3),)),
+        (m.read(PART, 4, 5, 6, True), m.ReadResult(3, (m.ReadSpan(0, 1, 2),), (AbortedTxn(1, 2),), None)),
+        (m.release_read(3),),
+        (m.find_timestamp(PART, 4, 5, 6), TimestampOffset(1, 2, None)),
+        (m.find_largest_timestamp(PART, 4, 5), None),
+        (m.get_status(), None, (RemoteStatus(remote=REMOTE, oldest_uncopied_ms=None, waiting=WAITING),)),
+        (m.get_conditions(), m.Conditions(("note",), (REFUSED,))),
+        (m.get_failures(), (FAILURE,)),
+        (m.probe_conditional_writes(), True),
+        (m.check_topic_name("orders"), None),
+        (m.copy(), RESULT, PROGRESS),
+        (m.plan_copy(), RESULT),
+        (m.list_keys(), (KEY,)),
+        (m.rotate_keys(), RESULT, PROGRESS),
+        (m.sweep_bucket(True), swept, PROGRESS),
         (
-            m.PlanErasure(EraseTarget("t", PART.topic_id), 4, (LOCAL,)),
+            m.plan_erasure(EraseTarget("t", PART.topic_id), 4, (LOCAL,)),
             ErasePlan((ERASED,), (REMAINDER,), {PART.topic_id: TopicLiveness.LIVE}),
         ),
-        (m.RecordErasure(ERASURE), None),
-        (m.EraseObjects(ERASURE), EraseResult((REMAINDER,), is_settled=False), PROGRESS),
-        (m.RecheckRange(PART, 4, 5), 1),
-        (m.RepairTopicFile(PART.topic_id), None),
-        (m.GetGaps(), (GAP,)),
-        (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
-        (m.VouchForPins("t", False), (PinnedRange("t", 0, 3, 7, "/pins/t/id-0"),)),
-        (m.Acknowledge("t", "ada@host", "why", False), OpenNotices((NOTICE,), (UNVERIFIED,))),
-        (m.SetPause(Pause(since_ms=4, why="x"), True), PAUSED),
-        (m.PreviewRetention(4, "t"), m.RetentionPreviews("why", (OUTLOOK,))),
-        (m.PreviewChange((ChangedLog(view, STAYING.segment),), False), (ChangePreview(REMOVED, None),)),
-        (m.GetKafkaTopic(PART.topic_id), KafkaTopicFile(4, (KAFKA_TOPIC,))),
-        (m.ExplainPartition(PART), m.Explanations(WHY, Explanation(reason="r", detail="d"), None)),
-        (m.GetStored(), (StoredRow("t", 1, 2),)),
-        (m.Open(request), report),
-        (m.PartitionChanged(view),),
-        (m.TopicChanged(TOPIC),),
-        (m.GetBucketTime(), None),
-        (m.RepairsApplied((Repair(RepairKind.RESTORE_TOPIC, "t", PART.topic_id, state=TOPIC),)),),
-        (m.Evict(), RESULT, PROGRESS),
-        (m.GetProducerState(PART), LogSeed(b"\0\xff", b"0\n0\n")),
-        (m.RecordDeletion(PART, 5), None),
-        (m.PublishHead(PART), None),
-        (m.UploadNow({PART: 5}), {PART: "why"}),
-        (m.HoldUploads(PART), None),
-        (m.CompareSegments(view), (ComparedSegment(0, 9), ComparedSegment(5, 9, (3, 9), 6))),
-        (m.VerifyRange(PART, 5, 7), True),
-        (m.WriteBackup(Series.ACCESS, b"\0\xff"), None),
+        (m.record_erasure(ERASURE), None),
+        (m.erase_objects(ERASURE), EraseResult((REMAINDER,), is_settled=False), PROGRESS),
+        (m.recheck_range(PART, 4, 5), 1),
+        (m.repair_topic_file(PART.topic_id), None),
+        (m.get_gaps(), (GAP,)),
+        (m.accept_gap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
+        (m.vouch_for_pins("t", False), (PinnedRange("t", 0, 3, 7, "/pins/t/id-0"),)),
+        (m.acknowledge("t", "ada@host", "why", False), OpenNotices((NOTICE,), (UNVERIFIED,))),
+        (m.set_pause(Pause(since_ms=4, why="x"), True), PAUSED),
+        (m.preview_retention(4, "t"), m.RetentionPreviews("why", (OUTLOOK,))),
+        (m.preview_change((ChangedLog(view, STAYING.segment),), False), (ChangePreview(REMOVED, None),)),
+        (m.get_kafka_topic(PART.topic_id), KafkaTopicFile(4, (KAFKA_TOPIC,))),
+        (m.explain_partition(PART), m.Explanations(WHY, Explanation(reason="r", detail="d"), None)),
+        (m.get_stored(), (StoredRow("t", 1, 2),)),
+        (m.open_bucket(request), report),
+        (m.partition_changed(view),),
+        (m.topic_changed(TOPIC),),
+        (m.get_bucket_time(), None),
+        (m.repairs_applied((Repair(RepairKind.RESTORE_TOPIC, "t", PART.topic_id, state=TOPIC),)),),
+        (m.evict(), RESULT, PROGRESS),
+        (m.get_producer_state(PART), LogSeed(b"\0\xff", b"0\n0\n")),
+        (m.record_deletion(PART, 5), None),
+        (m.publish_head(PART), None),
+        (m.upload_now({PART: 5}), {PART: "why"}),
+        (m.hold_uploads(PART), None),
+        (m.compare_segments(view), (ComparedSegment(0, 9), ComparedSegment(5, 9, (3, 9), 6))),
+        (m.verify_range(PART, 5, 7), True),
+        (m.write_backup(Series.ACCESS, b"\0\xff"), None),
         (
-            m.WriteCoverage(
+            m.write_coverage(
                 CoverageReport(stopped_topics=(StoppedTopic(topic="t", topic_id=PART.topic_id, reason="r", seen_ms=1),))
             ),
             None,
         ),
-        (m.ReadBackup(Series.GROUPS), b"\0\xff"),
-        (m.EvictLocal(PART, 4), 4),
-        (m.MoveLogStart(PART, 4), 4),
-        (m.RollSegments((PART,)), None),
-        (m.RemoteChanged(REMOTE),),
-        (m.ClaimChanged(CLAIM),),
+        (m.read_backup(Series.GROUPS), b"\0\xff"),
+        (m.evict_local(PART, 4), 4),
+        (m.move_log_start(PART, 4), 4),
+        (m.roll_segments((PART,)), None),
+        (m.remote_changed(REMOTE),),
+        (m.claim_changed(CLAIM),),
         (
-            m.TopicIsNewer(
+            m.topic_is_newer(
                 PART.topic_id,
                 RevisedConfig({"a": "b"}, {"a": 1}),
                 TopicOrigin(created_ms=1, adopted=False, partitions=2),
             ),
         ),
-        (m.TombstoneWritten(PART.topic_id),),
-        (m.BindSourceCluster("cluster"), True),
-        (m.GetUnverified(), (UNVERIFIED,)),
-        (m.GetRecoveryPoint(PART), 5),
-        (m.GetUploadTotals(), (2, 4096)),
-        (m.GetSourceTopicId(PART.topic_id), PART.topic_id),
-        (m.GetDeleteRetention(PART.topic_id, 5), 6),
-        (m.FlushMetadata(), None),
-        (m.StoreFindings(), True),
-        (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),
-        (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
-        (m.BeginCopy(5), None),
+        (m.tombstone_written(PART.topic_id),),
+        (m.bind_source_cluster("cluster"), True),
+        (m.get_unverified(), (UNVERIFIED,)),
+        (m.get_recovery_point(PART), 5),
+        (m.get_upload_totals(), (2, 4096)),
+        (m.get_source_topic_id(PART.topic_id), PART.topic_id),
+        (m.get_delete_retention(PART.topic_id, 5), 6),
+        (m.flush_metadata(), None),
+        (m.store_findings(), True),
+        (m.get_source_policies(), {PART.topic_id: SourcePolicy.COMPACT}),
+        (m.report_source(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
+        (m.begin_copy(5), None),
         (
-            m.ArchiveSourceMetadata(CommandResult(outcome=CommandOutcome.DONE), 5, True),
+            m.archive_source_metadata(CommandResult(outcome=CommandOutcome.DONE), 5, True),
             CommandResult(outcome=CommandOutcome.PINNED),
         ),
-        (m.RecordUnverified((UnverifiedOffsets("t", PART, 3, None, UnverifiedReason.UNKNOWN_END),)), None),
-        (m.RetireTopic(PART.topic_id), None),
-        (m.TopicRemoved(PART.topic_id),),
-        (m.OpenArchive(), (ARCHIVED,)),
-        (m.PollTopics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
-        (m.GetRecoveryStatus(0, 1), RecoveryStatus(state=RecoveryState.AVAILABLE, time_ms=1, cause="active")),
+        (m.record_unverified((UnverifiedOffsets("t", PART, 3, None, UnverifiedReason.UNKNOWN_END),)), None),
+        (m.retire_topic(PART.topic_id), None),
+        (m.topic_removed(PART.topic_id),),
+        (m.open_archive(), (ARCHIVED,)),
+        (m.poll_topics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
+        (m.get_recovery_status(0, 1), RecoveryStatus(state=RecoveryState.AVAILABLE, time_ms=1, cause="active")),
         (
-            m.ChooseResumePoint((ContinuedLog(part=PART, start=0, end=5, intact_end=3),)),
+            m.choose_resume_point((ContinuedLog(part=PART, start=0, end=5, intact_end=3),)),
             ResumePoint(offsets=b"x", notes=("n",)),
         ),
-        (m.ReadProtection(includes_owner=True), Protection(source_has_acls=True)),
-        (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
-        (m.GetExcludedTopics(), (ExcludedTopic("t", "internal", "why", None),)),
-        (m.GetOwnReport(), m.Fleet((NODE,), {"orders-0": 1})),
-        (m.ReadKafkaSnapshot(next(iter(KafkaSeries))), b"\x28\xb5"),
-        (m.OpenWatch(), None),
-        (m.PollReplicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
-        (m.SetTailedPartitions((PART,)),),
-        (m.EndOffsetsChanged({PART: EndOffsets(high_watermark=4, last_stable=3, leader_epoch=5)}),),
+        (m.read_protection(includes_owner=True), Protection(source_has_acls=True)),
+        (m.get_fleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
+        (m.get_excluded_topics(), (ExcludedTopic("t", "internal", "why", None),)),
+        (m.get_own_report(), m.Fleet((NODE,), {"orders-0": 1})),
+        (m.read_kafka_snapshot(next(iter(KafkaSeries))), b"\x28\xb5"),
+        (m.open_watch(), None),
+        (m.poll_replicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
+        (m.set_tailed_partitions((PART,)),),
+        (m.end_offsets_changed({PART: EndOffsets(high_watermark=4, last_stable=3, leader_epoch=5)}),),
     ]
 
 
 def test_every_message_and_reply_survives_a_round_trip() -> None:
-    defined = [value for value in vars(m).values() if isinstance(value, type) and value.__module__ == m.__name__]
-    assert {type(row[0]) for row in samples()} == {cls for cls in defined if issubclass(cls, (Request, Notification))}
+    declared = {value.name for value in vars(m).values() if isinstance(value, Procedure | Notice)}
+    assert {row[0].name for row in samples()} == declared
     for row in samples():
         assert unpack(pack("reply", 1, row))[2] == row
 
 
 def receive(raw: bytes) -> None:
     peer = RpcPeer("the peer", lambda body, fds: None, RemoteUnavailable)
-    peer.register(*(cls.handled_by(lambda _: None) for cls in (m.ReleaseRead, m.TombstoneWritten, m.ClaimChanged)))
+    peer.register(*(cls.handled_by(lambda _: None) for cls in (m.release_read, m.tombstone_written, m.claim_changed)))
     peer.receive(raw, [])
 
 
@@ -315,7 +324,7 @@ def test_unexpected_notification_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "raw", [b'["ReleaseRead",0,{"read_id":1}]', b"9" + pack("ReleaseRead", 0, m.ReleaseRead(1))], ids=["0.4.0", "later"]
+    "raw", [b'["ReleaseRead",0,{"read_id":1}]', b"9" + pack("release_read", 0, ((1,), {}))], ids=["0.4.0", "later"]
 )
 def test_message_of_another_release_asks_for_a_restart(raw: bytes) -> None:
     with pytest.raises(BadMessage, match="restart the daemon"):

@@ -8,7 +8,6 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.daemon.status.queries import build_recovery_samples
 from tierd.daemon.tierer.assembly import RecoveryHandler
-from tierd.daemon.tierer.messages import GetRecoveryStatus
 from tierd.remote.format.node_reports import MARGIN_MS
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 
@@ -24,7 +23,7 @@ async def query_during_outage():
     handler = RecoveryHandler(lambda: reads.pop(0), SystemClock())
 
     async def get(max_age_ms, wait_ms=60_000):
-        status = await handler.get(GetRecoveryStatus(max_age_ms, wait_ms), None)
+        status = await handler.get(max_age_ms, wait_ms)
         return status.time_ms, status.error
 
     assert await get(60_000) == await get(60_000) == (1, None)
@@ -78,7 +77,7 @@ def test_scrapes_between_two_reads_see_what_the_mirror_has_written():
     async def run():
         archive = Archive()
         for _ in range(4):
-            status = await archive.handler.get(GetRecoveryStatus(60_000, 60_000), None)
+            status = await archive.handler.get(60_000, 60_000)
             assert (status.time_ms, archive.reads) == (archive.clock.now_ms(), 1)
             archive.clock.advance(15_000)
 

@@ -4,30 +4,26 @@ import asyncio
 import threading
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.admin_handlers import register_uploader_handlers
 
 
-def test_status_requests_do_not_wait_for_transfer_threads(tmp_path: Path, monkeypatch: Any) -> None:
+def test_status_requests_do_not_wait_for_transfer_threads(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         await harness.open(run_identity())
-        handlers: dict[type, Any] = {}
-        for request in (m.GetConditions, m.GetStored):
-            monkeypatch.setattr(request, "handled_by", classmethod(handlers.setdefault))
-        process: Any = SimpleNamespace(
-            health_hooks=[], reconfigure_hooks=[], rpc=SimpleNamespace(register=lambda *_: None)
-        )
-        register_uploader_handlers(process, harness.tierer)
+        routes = []
+        rpc = SimpleNamespace(register=lambda *added: routes.extend(added))
+        register_uploader_handlers(SimpleNamespace(health_hooks=[], reconfigure_hooks=[], rpc=rpc), harness.tierer)
+        handlers = {route.name: route.handler for route in routes}
         context, outage_over = harness.tierer.context, threading.Event()
         stuck = asyncio.gather(*(context.blocking(outage_over.wait) for _ in range(context.bucket.transfers.width)))
         await asyncio.sleep(0)
         try:
             async with asyncio.timeout(10):
-                assert await handlers[m.GetStored](m.GetStored(), None) == ()
-                assert await handlers[m.GetConditions](m.GetConditions(), None) == m.Conditions((), ())
+                assert await handlers["get_stored"](by_topic=True) == ()
+                assert await handlers["get_conditions"]() == m.Conditions((), ())
         finally:
             outage_over.set()
             await stuck

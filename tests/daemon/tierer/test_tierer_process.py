@@ -111,7 +111,7 @@ def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
         assert all(report.remotes[view.id].copied_to is None for view in views)
 
         seen: list[CommandProgress] = []
-        result = await daemon.client.run_command(m.Copy(), seen.append)
+        result = await daemon.client.run_command(m.copy(wait=True, timeout_ms=None, roll=False), seen.append)
         assert (result.outcome, result.left) == (CommandOutcome.DONE, ())
         assert seen
         for view in views:
@@ -120,7 +120,7 @@ def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
             assert (remote.start, remote.copied_to) == (view.log_start, view.closed[-1].next_base)
             assert remote.size_bytes == len(logs[view.id])
 
-        evicted = await daemon.client.call(m.Evict())
+        evicted = await daemon.client.call(m.evict(dry=False))
         assert evicted.outcome is CommandOutcome.DONE
         assert evicted.segments == sum(len(view.closed) for view in views)
         assert all(not daemon.local.views[view.id].closed for view in views)
@@ -151,7 +151,7 @@ def test_killed_tierer_is_restarted_and_resumes_uploads(tmp_path: Path) -> None:
         await restarted(daemon.client)
         assert daemon.client.restarts == 1
         assert daemon.client.claim == report.claim
-        result = await daemon.client.call(m.Copy())
+        result = await daemon.client.call(m.copy(wait=True, timeout_ms=None, roll=False))
         assert result.outcome is CommandOutcome.DONE
         remote = daemon.client.remote_partition(view.id)
         assert remote is not None
@@ -171,14 +171,14 @@ def test_unresponsive_tierer_is_killed_and_restarted(tmp_path: Path) -> None:
         assert hanging is not None
         assert daemon.client.problem is None
         os.kill(hanging, signal.SIGSTOP)
-        copying = asyncio.ensure_future(daemon.client.call(m.Copy()))
+        copying = asyncio.ensure_future(daemon.client.call(m.copy(wait=True, timeout_ms=None, roll=False)))
         with pytest.raises(RemoteUnavailable):
             await copying
         await restarted(daemon.client)
         assert daemon.client.restarts == 1
         assert daemon.client.pid != hanging
         assert (daemon.client.claim, daemon.client.problem) == (report.claim, None)
-        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.DONE
+        assert (await daemon.client.call(m.copy(wait=True, timeout_ms=None, roll=False))).outcome is CommandOutcome.DONE
         remote = daemon.client.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
@@ -193,7 +193,7 @@ def test_second_startup_finds_earlier_uploads_with_or_without_the_catalog(tmp_pa
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.client.call(m.Copy())
+        await first.client.call(m.copy(wait=True, timeout_ms=None, roll=False))
         await first.client.close()
         for state in ("state", "another"):
             again = Daemon(tmp_path, state)
@@ -213,7 +213,7 @@ def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.client.call(m.Copy())
+        await first.client.call(m.copy(wait=True, timeout_ms=None, roll=False))
 
         other = Daemon(tmp_path, "other")
         other.local.views[view.id] = view
@@ -228,7 +228,7 @@ def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None
         assert report.claim.epoch == 7  # the fence took 6
         assert report.remotes[view.id].copied_to == view.closed[-1].next_base
 
-        result = await first.client.call(m.Evict())
+        result = await first.client.call(m.evict(dry=False))
         assert result.outcome is CommandOutcome.LOST
         assert first.local.claims[-1].state is ClaimState.LOST
         assert first.local.views[view.id].closed == view.closed
@@ -250,7 +250,9 @@ def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
         report = await daemon.open(identity())
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.waiting == (view.id,)
-        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.UNAVAILABLE
+        assert (
+            await daemon.client.call(m.copy(wait=True, timeout_ms=None, roll=False))
+        ).outcome is CommandOutcome.UNAVAILABLE
         rows = await daemon.client.status()
         assert [row.waiting.reason for row in rows.values() if row.waiting] == ["claim"] * len(rows)
         await asyncio.to_thread(server.start)
@@ -258,7 +260,7 @@ def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
         await daemon.local.until(lambda: daemon.client.claim.state is ClaimState.HELD)
         assert daemon.client.claim.epoch == 1_005
         assert daemon.local.claims[-1].state is ClaimState.HELD
-        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.DONE
+        assert (await daemon.client.call(m.copy(wait=True, timeout_ms=None, roll=False))).outcome is CommandOutcome.DONE
         assert daemon.local.remotes[view.id].copied_to == view.closed[-1].next_base
         await daemon.client.close()
         server.stop()
@@ -294,23 +296,23 @@ before, behind = (
 )
 
 def notification(message):
-    return pack(type(message).__name__, 0, message)
+    return pack(message.name, 0, message[1:])
 
 while packet := sock.recv(65536):
     kind, call_id, _ = unpack(packet[1:])
     messages = [pack("reply", call_id, None)]
-    if kind == "Open":
+    if kind == "open_bucket":
         pending, held = (Claim(state=state, epoch=5) for state in (ClaimState.PENDING, ClaimState.HELD))
         report = OpenReport(claim=pending, remotes={part: before}, topics=())
         messages = [
-            notification(m.RemoteChanged(before)),
+            notification(m.remote_changed(before)),
             pack("reply", call_id, report),
-            notification(m.RemoteChanged(behind)),
-            notification(m.ClaimChanged(held)),
+            notification(m.remote_changed(behind)),
+            notification(m.claim_changed(held)),
         ]
     for message in messages:
         sock.send(bytes(1) + message)
-    if kind == "Open":
+    if kind == "open_bucket":
         pathlib.Path(sys.argv[1]).touch()
 """
 

@@ -9,7 +9,7 @@ from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.daemon.tierer.client import TiererClient
-from tierd.daemon.tierer.messages import EndOffsetsChanged, ReplicaChanges
+from tierd.daemon.tierer.messages import ReplicaChanges, end_offsets_changed
 from tierd.daemon.tierer.sessions import WatchSession
 from tierd.ipc.rpc import pack
 from tierd.remote.format.views import ArchivedTopic
@@ -71,8 +71,8 @@ def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TiererClient:
 def test_end_offset_updates_apply_to_known_replicas_only(client: TiererClient, sink: FakeReplicaSink) -> None:
     WatchSession(client, sink)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
     ends = EndOffsets(high_watermark=17, last_stable=16, leader_epoch=0)
-    change = EndOffsetsChanged({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
-    client.rpc.receive(pack("EndOffsetsChanged", 0, change), [])
+    change = end_offsets_changed({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
+    client.rpc.receive(pack(change.name, 0, change[1:]), [])
     assert sink.ends == {0: 10, 1: 17}
 
 

@@ -12,8 +12,9 @@ from typing import Final
 from tierd.base.clock import Clock
 from tierd.base.errors import WorkerGone
 from tierd.base.files import open_memory_file
-from tierd.broker.worker.handlers import Clean, Ping, ValidateBatch
+from tierd.broker.worker.handlers import clean_partition, ping, validate_batch
 from tierd.ipc.child_process import ChildProcess
+from tierd.ipc.rpc import Request
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult
 
@@ -49,7 +50,7 @@ class WorkerClient:
         to abandon the job. Raises CorruptFile, DiskFull, WorkerGone or CallFailed.
         """
         await self._ensure_started()
-        return await self._child.rpc.stream(Clean(job), on_group)
+        return await self._child.rpc.stream(clean_partition(job), on_group)
 
     async def validate(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""
@@ -58,11 +59,11 @@ class WorkerClient:
             with open_memory_file() as shared:
                 shared.write(batch)
                 shared.seek(0)
-                return await self._call_with_pings(ValidateBatch(checks), shared.fileno())
+                return await self._call_with_pings(validate_batch(checks), shared.fileno())
         except OSError as error:
             raise WorkerGone(f"cannot pass the batch to the worker in shared memory: {error}") from error
 
-    async def _call_with_pings(self, request: ValidateBatch, fd: int) -> ValidationResult:
+    async def _call_with_pings(self, request: Request[ValidationResult], fd: int) -> ValidationResult:
         task = asyncio.ensure_future(self._child.rpc.call(request, fds=[fd]))
         try:
             while not (await asyncio.wait({task}, timeout=self.ping_after_s))[0]:
@@ -74,7 +75,7 @@ class WorkerClient:
     async def _kill_if_unresponsive(self) -> None:
         try:
             async with asyncio.timeout(self.ping_timeout_s):
-                await self._child.rpc.call(Ping())
+                await self._child.rpc.call(ping())
         except TimeoutError:
             log.error("the worker is unresponsive; killing it", extra={"pid": self.pid})
             self._child.kill()

@@ -2,10 +2,9 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 
 from tierd.base.files import Disk
-from tierd.ipc.rpc import Call, Request, RpcPeer, StreamingRequest
+from tierd.ipc.rpc import Call, Procedure, RpcPeer, with_progress
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult, validate_batch_bytes
@@ -23,45 +22,43 @@ class WorkerHandlers:
         self._cleaner_thread = ThreadPoolExecutor(1, "clean")
         self._validation_threads = ThreadPoolExecutor(_VALIDATION_THREADS, "validate")
         rpc.register(
-            Clean.handled_by(self._clean), ValidateBatch.handled_by(self._validate), Ping.handled_by(lambda *_: None)
+            clean_partition.handled_with_call(self._clean),
+            validate_batch.handled_with_call(self._validate),
+            ping.handled_by(lambda: None),
         )
 
-    async def _clean(self, request: Clean, call: Call) -> CleanReport:
+    async def _clean(self, call: Call, job: CleanJob) -> CleanReport:
         def send_group(group: CleanedGroup) -> None:
             # The reply also goes through the event loop, so it follows the last group.
             self._loop.call_soon_threadsafe(call.send_progress, group)
 
         def clean() -> CleanReport:
-            return Cleaner(request.job, self._disk, send_group, lambda: call.cancelled).run()
+            return Cleaner(job, self._disk, send_group, lambda: call.cancelled).run()
 
         return await self._loop.run_in_executor(self._cleaner_thread, clean)
 
-    async def _validate(self, request: ValidateBatch, call: Call) -> ValidationResult:
+    async def _validate(self, call: Call, checks: RecordChecks) -> ValidationResult:
         def validate() -> ValidationResult:
             with open(call.fds[0], "rb", buffering=0) as shared:
-                return validate_batch_bytes(memoryview(shared.readall()), request.checks)
+                return validate_batch_bytes(memoryview(shared.readall()), checks)
 
         return await self._loop.run_in_executor(self._validation_threads, validate)
 
 
 # --- The RPC requests that the broker sends to a worker process.
-@dataclass(frozen=True)
-class Clean(StreamingRequest[CleanReport, CleanedGroup]):
-    """A request to compact a partition. The worker streams back the cleaned groups of segments in offset order.
+@with_progress(CleanedGroup)
+def clean_partition(job: CleanJob, /) -> CleanReport:
+    """Compact a partition. The worker streams back the cleaned groups of segments in offset order.
 
     If cancelled, the request fails shortly after.
     """
 
-    job: CleanJob
+
+@Procedure
+def validate_batch(checks: RecordChecks, /) -> ValidationResult:
+    """Validate the records of a batch, which is in the file whose descriptor accompanies the request."""
 
 
-@dataclass(frozen=True)
-class ValidateBatch(Request[ValidationResult]):
-    """A request to validate the records of a batch, which is in the file whose descriptor accompanies the request."""
-
-    checks: RecordChecks
-
-
-@dataclass(frozen=True)
-class Ping(Request[None]):
+@Procedure
+def ping() -> None:
     """A liveness check. The worker replies at once, even while its threads are busy."""

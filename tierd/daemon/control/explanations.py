@@ -119,7 +119,7 @@ class WhyHandler:
         if waiting is not None and partition.remote is None:
             return self._explain_locally(partition, waiting)
         try:
-            reply = await self._context.call_tierer(m.ExplainPartition(partition.id))
+            reply = await self._context.call_tierer(m.explain_partition(partition.id))
         except RemoteUnavailable as error:
             return self._explain_locally(partition, Waiting(WaitReason.UNKNOWN, str(error)))
         copy, local = reply.copy, reply.local
@@ -167,7 +167,7 @@ async def preview_retention(context: CommandContext, request: Request, progress:
     blocking_reason = None
     if context.tierer is not None:
         unread += await _list_unknown_policies(context, topic)
-        reply = await context.call_tierer(m.PreviewRetention(within_ms, topic))
+        reply = await context.call_tierer(m.preview_retention(within_ms, topic))
         blocking_reason = reply.blocking_reason
         previews += reply.previews
     if topic is not None and not previews and context.broker.partitions.topic(topic) is None:

@@ -30,7 +30,7 @@ async def list_gaps(context: CommandContext, request: Request, progress: Progres
 
 async def _list_all(context: CommandContext) -> list[GapRow]:
     await context.broker.file_monitor.check_all()
-    rows = [] if context.tierer is None else list(await context.call_tierer(m.GetGaps()))
+    rows = [] if context.tierer is None else list(await context.call_tierer(m.get_gaps()))
     for partition in context.broker.partitions:
         if _is_local_only(context, partition) and partition.log.gaps:
             rows += (_accepted_row(partition, gap) for gap in partition.log.accepted_gaps)
@@ -126,15 +126,15 @@ async def _accept_missing(context: CommandContext, request: Request) -> Iterable
 
 
 async def _accept_in_bucket(context: CommandContext, request: Request) -> Iterable[GapRow]:
-    names = ("topic", "partition", "start", "stop", "who", "why")
-    fields = {name: request[name] for name in names}
-    return await context.call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run"))))
+    place = request["topic"], request["partition"], request["start"], request["stop"]
+    dry = bool(request.get("dry_run"))
+    return await context.call_tierer(m.accept_gap(*place, who=request["who"], why=request["why"], dry=dry))
 
 
 async def acknowledge(context: CommandContext, request: Request, progress: Progress) -> Response:
     if not context.mode.writes_bucket:
         raise UsageError("this daemon only reads the bucket; run the command on one that writes it")
-    message = m.Acknowledge(request["topic"], request["who"], request["why"], dry=bool(request.get("dry_run")))
+    message = m.acknowledge(request["topic"], who=request["who"], why=request["why"], dry=bool(request.get("dry_run")))
     rows, refusal = list[dict[str, object]](), None
     try:
         found = await context.call_tierer(message)
@@ -153,7 +153,7 @@ async def acknowledge(context: CommandContext, request: Request, progress: Progr
 async def vouch(context: CommandContext, request: Request, progress: Progress) -> Response:
     if not context.mode.reads_broker_files:
         raise UsageError("only watch mode has pins")
-    found = await context.call_tierer(m.VouchForPins(request["topic"], dry=bool(request.get("dry_run"))))
+    found = await context.call_tierer(m.vouch_for_pins(request["topic"], dry=bool(request.get("dry_run"))))
     return Response(list(map(asdict, found)))
 
 

@@ -131,7 +131,7 @@ async def evict(context: CommandContext, state_dir: Path, request: Request, prog
     if not request.get("dry_run"):
         # Free the ballast if the disk is full, so that the eviction can be recorded.
         await asyncio.get_running_loop().run_in_executor(None, ballast.maintain_ballast, state_dir)
-    work = tierer.run_command(m.Evict(dry=bool(request.get("dry_run"))), report_progress(progress))
+    work = tierer.run_command(m.evict(dry=bool(request.get("dry_run"))), report_progress(progress))
     return await respond(tierer, work, lambda: tierer.problem)
 
 
@@ -144,10 +144,10 @@ async def recheck_ranges(context: CommandContext, request: Request, progress: Pr
     partition_id = PartitionId(Uuid.parse(str(request["topic_id"])), int(request["partition"]))
     ranges = [(int(start), int(stop)) for start, stop in request["ranges"]]
     if not ranges:
-        await context.call_tierer(m.RepairTopicFile(partition_id.topic_id))
+        await context.call_tierer(m.repair_topic_file(partition_id.topic_id))
     segments = 0
     for start, stop in ranges:
-        segments += await context.call_tierer(m.RecheckRange(partition_id, start, stop))
+        segments += await context.call_tierer(m.recheck_range(partition_id, start, stop))
     return Response({"segments": segments})
 
 
@@ -156,14 +156,14 @@ async def list_keys(context: CommandContext, request: Request, progress: Progres
     rows = [
         {"id": key.key_id, "active": key.active, "file": key.file, "segments": key.segments, "bytes": key.bytes}
         | {"complete": key.complete, "wal_objects": key.wal_objects}
-        for key in await context.require_tierer().call(m.ListKeys())
+        for key in await context.require_tierer().call(m.list_keys())
     ]
     return Response(rows)
 
 
 async def rotate_keys(context: CommandContext, request: Request, progress: Progress) -> Response:
     tierer = context.require_tierer()
-    work = tierer.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), report_progress(progress))
+    work = tierer.run_command(m.rotate_keys(dry=bool(request.get("dry_run"))), report_progress(progress))
     return await respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
 
 
@@ -180,7 +180,7 @@ async def resume_uploads(context: CommandContext, request: Request, progress: Pr
 
 async def _set_pause(context: CommandContext, pause: Pause | None, request: Request) -> Response:
     dry_run = bool(request.get("dry_run"))
-    reply = await context.call_tierer(m.SetPause(pause, dry_run))
+    reply = await context.call_tierer(m.set_pause(pause, dry=dry_run))
     current = reply.before if dry_run else reply.after
     affected = list_unacknowledged_topics(context.broker.components.bucket_commits, is_paused=True)
     return Response(
@@ -219,7 +219,7 @@ async def report_status(context: CommandContext, erase: EraseCommand, request: R
 async def sweep(context: CommandContext, request: Request, progress: Progress) -> Response:
     dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
     tierer = context.require_tierer()
-    work = tierer.run_command(m.SweepBucket(dry_run, purge), report_progress(progress))
+    work = tierer.run_command(m.sweep_bucket(dry=dry_run, purge=purge), report_progress(progress))
     result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
     return Response(
         {
@@ -306,7 +306,9 @@ class CopyHandler:
             await self._broker.housekeeping.catch_up()
             if roll and self._context.mode.owns_logs:
                 self._broker.housekeeping.report_active_segments()
-            return await respond(tierer, tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
+            return await respond(
+                tierer, tierer.call(m.plan_copy(roll=roll)), lambda: tierer.heartbeat.unresponsive_reason
+            )
         timeout_ms, wait = request.get("timeout_ms"), bool(request.get("wait"))
         upload = partial(self._close_and_upload, roll, progress)
         if wait and self._mirroring is not None:
@@ -327,9 +329,9 @@ class CopyHandler:
     async def _count_uploads(self, copy: Callable[[], Awaitable[CommandResult]]) -> CommandResult:
         """Run *copy*, and also count the segments that are uploaded while it waits for a fetch, a roll or a cut."""
         tierer = self._context.require_tierer()
-        before = await tierer.query(m.GetUploadTotals())
+        before = await tierer.query(m.get_upload_totals())
         result = await copy()
-        after = await tierer.query(m.GetUploadTotals())
+        after = await tierer.query(m.get_upload_totals())
         if before is None or after is None:
             return result
         segments, size_bytes = (new - old for old, new in zip(before, after, strict=True))
@@ -344,7 +346,9 @@ class CopyHandler:
     async def _upload(self, wait: bool, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
         if wait and self._broker.wal is not None:
             return await self._complete_copy(self._upload_with_wal(self._broker.wal, roll, progress, timeout_ms))
-        work = self._context.require_tierer().run_command(m.Copy(wait, timeout_ms, roll), report_progress(progress))
+        work = self._context.require_tierer().run_command(
+            m.copy(wait=wait, timeout_ms=timeout_ms, roll=roll), report_progress(progress)
+        )
         return await (self._complete_copy(work) if wait else work)
 
     async def _close_and_upload(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
@@ -376,7 +380,7 @@ class CopyHandler:
             async with asyncio.timeout_at(deadline_s):
                 await wal.sync()  # Segments with COMMIT markers wait for it. A failure shows again below.
         left_ms = None if deadline_s is None else max(1, round(1000 * (deadline_s - loop.time())))
-        result = await tierer.run_command(m.Copy(True, left_ms, roll), report_progress(progress))
+        result = await tierer.run_command(m.copy(wait=True, timeout_ms=left_ms, roll=roll), report_progress(progress))
         if result.outcome not in (CommandOutcome.DONE, CommandOutcome.PINNED):
             return result
         try:
@@ -408,6 +412,6 @@ class CopyHandler:
                 await CoverageReporter(self._broker, tierer).write()
             # The backups may have added or resolved failures. Those of partitions explain the outcome, so they stay.
             kept = tuple(failure for failure in result.failures if failure.operation is Operation.ARCHIVE)
-            current = (*export_failures(self._broker), *await tierer.call_while_responsive(m.GetFailures()))
+            current = (*export_failures(self._broker), *await tierer.call_while_responsive(m.get_failures()))
             result = with_failures(replace(result, failures=kept), [row for row in current if row not in kept])
         return with_failures(result, list(unarchived_partitions(self._broker.partitions)))

@@ -94,7 +94,7 @@ class EraseCommand:
             return literal
         if (
             self._tierer is not None
-            and (await self._tierer.call_while_responsive(m.PlanErasure(literal, None, ()))).topics
+            and (await self._tierer.call_while_responsive(m.plan_erasure(literal, None, ()))).topics
         ):
             return literal
         return with_id
@@ -154,7 +154,7 @@ class EraseCommand:
         if self._tierer is None:
             plan = plan_without_bucket(target.topic, before_ms, local)
         else:
-            plan = await self._tierer.call_while_responsive(m.PlanErasure(target, before_ms, local))
+            plan = await self._tierer.call_while_responsive(m.plan_erasure(target, before_ms, local))
         if not plan.partitions and not await self._has_files(target):
             raise UsageError(f"tierd has no data of a topic named {target}; check the name with `tierd ls`")
         return plan if self._local is None else self._local.with_live_topic(with_local_bytes(plan, local), target.topic)
@@ -163,12 +163,12 @@ class EraseCommand:
         """Run all steps of a journaled erasure, and return what remains. Raises TierdError, OSError."""
         tierer, result = self._tierer, EraseResult()
         if tierer is not None:
-            await tierer.call_while_responsive(m.RecordErasure(erasure))
+            await tierer.call_while_responsive(m.record_erasure(erasure))
         self._unrecorded.discard(erasure)
         self._update_hold(erasure.topic)
         local = [] if self._local is None else await self._local.erase(erasure)
         if tierer is not None:
-            work = tierer.run_command(m.EraseObjects(erasure), report)
+            work = tierer.run_command(m.erase_objects(erasure), report)
             result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
         remainders = [*local, *result.remainders]
         if result.is_settled and not any(map(_needs_retry, remainders)):

@@ -60,7 +60,7 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
     Return whether the logs continue those of Kafka.
     """
     partitions = broker.partitions
-    point = await tierer.call(m.ChooseResumePoint(tuple(_describe_logs(partitions))))
+    point = await tierer.call(m.choose_resume_point(tuple(_describe_logs(partitions))))
     archived, notes = None, list(point.notes)
     if point.offsets is not None:
         archived = _adapt_kafka_offsets(parse_groups(point.offsets, "Kafka's group offsets"), partitions)
@@ -91,7 +91,7 @@ async def _commit_offsets(broker: Broker, file: GroupFile) -> None:
 
 async def publish_promotion(broker: Broker, tierer: TiererClient) -> None:
     """Write the topic files and ACLs, then the groups, whose backup marks Kafka's snapshots as outdated."""
-    await tierer.call(m.FlushMetadata())
+    await tierer.call(m.flush_metadata())
     for export in broker.components.exports:
         if isinstance(export, AccessBackup) and isinstance(error := await export.step(), RemoteUnavailable):
             raise error

@@ -391,11 +391,11 @@ class Recovery:
 
     async def _record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
         if ranges and self.tierer is not None:
-            await self.tierer.call_while_responsive(m.RecordUnverified(tuple(ranges)))
+            await self.tierer.call_while_responsive(m.record_unverified(tuple(ranges)))
 
     async def _store_findings(self) -> bool:
         """Return whether the bucket has all reports."""
-        is_stored = self.tierer is None or await self.tierer.call_while_responsive(m.StoreFindings())
+        is_stored = self.tierer is None or await self.tierer.call_while_responsive(m.store_findings())
         if is_stored:
             self._lost_directories.clear()
         return is_stored

@@ -152,7 +152,7 @@ def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Seq
 
 
 async def _query_conditions(tierer: TiererClient | None) -> m.Conditions | None:
-    return None if tierer is None else await tierer.query(m.GetConditions())
+    return None if tierer is None else await tierer.query(m.get_conditions())
 
 
 # --- Collects what the status page shows, without holding up the broker's clients. Event loop thread only.
@@ -204,7 +204,7 @@ class SnapshotSource:
     async def _query_stored_fleet(self) -> m.Fleet:
         assert self._tierer is not None
         async with asyncio.timeout(TIERER_WAIT_S):
-            return await self._tierer.call(m.GetFleet())
+            return await self._tierer.call(m.get_fleet())
 
 
 # --- A cache for the result of one expensive query. Event loop thread only.

@@ -235,7 +235,7 @@ class HealthMonitor:
         """Return the tierer's bucket request counters, or nothing while it is unresponsive."""
         if self._tierer is None:
             return []
-        rows = await self._tierer.query(m.GetUsage(since_start=True)) or ()
+        rows = await self._tierer.query(m.get_usage(None, since_start=True, by_topic=True)) or ()
         return [sample for row in rows for sample in _usage_samples(row)]
 
     async def _archiving_samples(self) -> list[Sample]:

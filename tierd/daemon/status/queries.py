@@ -33,7 +33,7 @@ async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[lis
     """
     if tierer is None:
         return [], []
-    remote = [*export_failures(broker), *(await tierer.query(m.GetFailures()) or ())]
+    remote = [*export_failures(broker), *(await tierer.query(m.get_failures()) or ())]
     return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
 
 
@@ -77,8 +77,10 @@ async def query_cost(
     """Return the document of `tierd cost`. It makes no bucket requests."""
     settings = broker.settings
     month = month or month_of(broker.partitions.clock.now_ms())
-    used = await tierer.call_while_responsive(m.GetUsage(month, by_topic=by_topic))
-    stored = await tierer.call_while_responsive(m.GetStored(by_topic)) if mode_of(settings).writes_bucket else ()
+    used = await tierer.call_while_responsive(m.get_usage(month, since_start=False, by_topic=by_topic))
+    stored = (
+        await tierer.call_while_responsive(m.get_stored(by_topic=by_topic)) if mode_of(settings).writes_bucket else ()
+    )
     storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
     return cost_document(settings.prices, used, stored, month=month, storage_class=storage_class)
 
@@ -90,7 +92,7 @@ async def list_excluded_topics(broker: Broker, tierer: TiererClient | None) -> S
         return None
     if mode_of(broker.settings).owns_logs:
         return find_excluded_topics(broker)
-    return await tierer.query(m.GetExcludedTopics())
+    return await tierer.query(m.get_excluded_topics())
 
 
 def find_excluded_topics(broker: Broker) -> list[ExcludedTopic]:
@@ -126,8 +128,8 @@ async def build_fleet_status(
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
                 if has_own_report:
-                    own = await tierer.call(m.GetOwnReport())
-                stored = await (read_stored() if read_stored else tierer.call(m.GetFleet()))
+                    own = await tierer.call(m.get_own_report())
+                stored = await (read_stored() if read_stored else tierer.call(m.get_fleet()))
         except (TierdError, TimeoutError) as failure:
             outage = tierer.heartbeat.health.outage
             awaits_bucket = isinstance(failure, TimeoutError) or is_unavailability(failure)
@@ -156,7 +158,7 @@ async def query_recovery(tierer: TiererClient | None, mode: Mode, max_age_ms: in
     if mode.accepts_writes:
         return RecoveryStatus(state=RecoveryState.PER_PARTITION)
     wait_ms = _WAIT_MS if tierer.heartbeat.health.outage is None else 0
-    status = await tierer.query(m.GetRecoveryStatus(max_age_ms, wait_ms))
+    status = await tierer.query(m.get_recovery_status(max_age_ms, wait_ms))
     return status or RecoveryStatus(state=RecoveryState.UNKNOWN, error=TIERER_UNRESPONSIVE)
 
 

@@ -11,7 +11,6 @@ from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.process import TiererProcess
 from tierd.ipc.rpc import Call
 from tierd.reader.catalog.status_queries import list_deleted_topics
-from tierd.reader.inventory.open_notices import OpenNotices
 from tierd.remote.features.server import describe_backend
 from tierd.remote.format.failures import Operation, summarize
 from tierd.remote.format.views import Waiting, WaitReason
@@ -24,7 +23,6 @@ from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.interface.command_results import CommandResult, GapRow
 from tierd.tiering.retention.deleted_records import list_from_catalog
 from tierd.tiering.retention.emergency_drop import describe_dropped
-from tierd.tiering.retention.preview import ChangePreview
 from tierd.tiering.why import Explanation, explain_retention, explain_upload
 
 _STATUS_BATCH_ROWS = 40
@@ -41,37 +39,36 @@ def register_uploader_handlers(
     """
     context = tierer.context
 
-    async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:
+    async def get_conditions() -> m.Conditions:
         refused = tuple(await asyncio.to_thread(context.refusals.current))
         deleted = await asyncio.to_thread(list_deleted_topics, context.catalog)
         records = await asyncio.to_thread(list_deleted_records or partial(list_from_catalog, context.catalog))
         return m.Conditions(tuple(tierer.notes()), refused, deleted, tierer.notices.open.unverified, records)
 
-    async def get_stored(request: m.GetStored, _: Call) -> tuple[StoredRow, ...]:
+    async def get_stored(*, by_topic: bool) -> tuple[StoredRow, ...]:
         rows = tuple(StoredRow(*row) for row in await asyncio.to_thread(context.catalog.stored_by_topic))
         total = StoredRow("", sum(row.segments for row in rows), sum(row.bytes for row in rows))
-        return rows if request.by_topic else (total,)
+        return rows if by_topic else (total,)
 
-    async def check_name(request: m.CheckTopicName, _: Call) -> str | None:
-        return await context.blocking(
-            lambda: check_topic_name(context.bucket.store, context.bucket.keys, request.topic)
-        )
+    async def check_name(topic: str) -> str | None:
+        return await context.blocking(lambda: check_topic_name(context.bucket.store, context.bucket.keys, topic))
 
-    async def probe_conditional_writes(request: m.ProbeConditionalWrites, _: Call) -> bool:
+    async def probe_conditional_writes() -> bool:
         return not describe_backend(context.bucket.url).needs_probe or await has_conditional_writes(context)
 
-    async def preview_retention(request: m.PreviewRetention, _: Call) -> m.RetentionPreviews:
-        previews = await tierer.retention.preview(request.within_ms, request.topic)
+    async def preview_retention(within_ms: int, topic: str | None) -> m.RetentionPreviews:
+        previews = await tierer.retention.preview(within_ms, topic)
         return m.RetentionPreviews(tierer.retention.blocking_reason(), previews)
 
-    async def preview_change(request: m.PreviewChange, _: Call) -> tuple[ChangePreview, ...]:
-        return await tierer.retention.preview_change(request.logs, delete_all=request.delete_all)
+    async def rotate_keys(call: Call, *, dry: bool) -> CommandResult:
+        return await (tierer.rotation.plan() if dry else tierer.rotation.rotate(call.send_progress))
 
-    async def rotate_keys(request: m.RotateKeys, call: Call) -> CommandResult:
-        return await (tierer.rotation.plan() if request.dry else tierer.rotation.rotate(call.send_progress))
-
-    async def acknowledge(request: m.Acknowledge, _: Call) -> OpenNotices:
-        return await tierer.notices.acknowledge(request.topic, who=request.who, why=request.why, dry=request.dry)
+    async def accept_gaps(
+        topic: str, partition: int | None, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
+    ) -> tuple[GapRow, ...]:
+        if partition is None:
+            return await tierer.gaps.accept_topic(topic, who=who, why=why, dry=dry)
+        return await tierer.gaps.accept(topic, partition, start, stop, who=who, why=why, dry=dry)
 
     def add_health(health: m.Health) -> m.Health:
         return replace(
@@ -85,37 +82,27 @@ def register_uploader_handlers(
     process.health_hooks.append(add_health)
     process.reconfigure_hooks.append(tierer.reconfigure)
     process.rpc.register(
-        m.GetStatus.handled_by(lambda _, call: _send_status(tierer, call)),
-        m.GetConditions.handled_by(get_conditions),
-        m.GetFailures.handled_by(lambda *_: tuple(context.failures.current())),
-        m.GetSourcePolicies.handled_by(lambda *_: context.policies.list_last_known()),
-        m.GetStored.handled_by(get_stored),
-        m.CheckTopicName.handled_by(check_name),
-        m.ProbeConditionalWrites.handled_by(probe_conditional_writes),
-        m.PreviewRetention.handled_by(preview_retention),
-        m.PreviewChange.handled_by(preview_change),
-        m.ExplainPartition.handled_by(lambda request, _: context.pages.retry(partial(_explain, tierer, request.part))),
-        m.ListKeys.handled_by(lambda *_: tierer.rotation.read_keys()),
-        m.RotateKeys.handled_by(rotate_keys),
-        m.SweepBucket.handled_by(
-            lambda request, call: tierer.sweeper.run(
-                dry=request.dry, purge=request.purge, retry=True, report=call.send_progress
-            )
+        m.get_status.handled_with_call(lambda call: _send_status(tierer, call)),
+        m.get_conditions.handled_by(get_conditions),
+        m.get_failures.handled_by(lambda: tuple(context.failures.current())),
+        m.get_source_policies.handled_by(context.policies.list_last_known),
+        m.get_stored.handled_by(get_stored),
+        m.check_topic_name.handled_by(check_name),
+        m.probe_conditional_writes.handled_by(probe_conditional_writes),
+        m.preview_retention.handled_by(preview_retention),
+        m.preview_change.handled_by(tierer.retention.preview_change),
+        m.explain_partition.handled_by(lambda part: context.pages.retry(partial(_explain, tierer, part))),
+        m.list_keys.handled_by(lambda: tierer.rotation.read_keys()),  # own mode replaces `rotation` when it opens
+        m.rotate_keys.handled_with_call(rotate_keys),
+        m.sweep_bucket.handled_with_call(
+            lambda call, *, dry, purge: tierer.sweeper.run(dry=dry, purge=purge, retry=True, report=call.send_progress)
         ),
-        m.RecheckRange.handled_by(lambda request, _: tierer.recheck_range(request.part, request.start, request.stop)),
-        m.RepairTopicFile.handled_by(lambda request, _: tierer.publisher.repair_topic_file(request.topic_id)),
-        m.GetGaps.handled_by(lambda *_: tierer.gaps.list_gaps()),
-        m.AcceptGap.handled_by(lambda request, _: _accept_gaps(tierer, request)),
-        m.Acknowledge.handled_by(acknowledge),
-        m.SetPause.handled_by(lambda request, _: tierer.pause(request.pause, dry=request.dry)),
-    )
-
-
-async def _accept_gaps(tierer: BaseTierer, gap: m.AcceptGap) -> tuple[GapRow, ...]:
-    if gap.partition is None:
-        return await tierer.gaps.accept_topic(gap.topic, who=gap.who, why=gap.why, dry=gap.dry)
-    return await tierer.gaps.accept(
-        gap.topic, gap.partition, gap.start, gap.stop, who=gap.who, why=gap.why, dry=gap.dry
+        m.recheck_range.handled_by(tierer.recheck_range),
+        m.repair_topic_file.handled_by(tierer.publisher.repair_topic_file),
+        m.get_gaps.handled_by(tierer.gaps.list_gaps),
+        m.accept_gap.handled_by(accept_gaps),
+        m.acknowledge.handled_by(tierer.notices.acknowledge),
+        m.set_pause.handled_by(tierer.pause),
     )
 
 

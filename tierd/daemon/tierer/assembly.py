@@ -14,7 +14,7 @@ from tierd.base.retry import GRACE_MS, GracePeriod
 from tierd.config.state_files import CACHE
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.process import Resources, TiererProcess, reader_options
-from tierd.ipc.rpc import Call, Cancel, RpcPeer
+from tierd.ipc.rpc import Call, RpcPeer, cancel
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteReads
 from tierd.reader.inventory.recovery_point import RecoveryReader
@@ -24,7 +24,7 @@ from tierd.remote.format.views import ArchivedTopic
 from tierd.remote.stores.factory import Bucket
 from tierd.status.problems import Problem
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus, find_recovery_problem
-from tierd.storage.view import LogSlice, TimestampOffset
+from tierd.storage.view import LogSlice
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
 lazy from tierd.reader.inventory.bucket_poller import BucketPoller
@@ -50,8 +50,8 @@ def call_after_outages(resources: Resources, callback: Callable[[], None]) -> No
 
 def register_erase_handlers(process: TiererProcess, eraser: OwnEraser | WatchEraser) -> None:
     process.rpc.register(
-        m.RecordErasure.handled_by(lambda request, _: eraser.record(request.erasure)),
-        m.EraseObjects.handled_by(lambda request, call: eraser.erase(request.erasure, call.send_progress)),
+        m.record_erasure.handled_by(eraser.record),
+        m.erase_objects.handled_with_call(lambda call, erasure: eraser.erase(erasure, call.send_progress)),
     )
 
 
@@ -79,7 +79,7 @@ def serve_recovery_status(
 
     handler = RecoveryHandler(read, process.clock, advance)
     process.cleanup.callback(handler.close)
-    process.rpc.register(m.GetRecoveryStatus.handled_by(handler.get))
+    process.rpc.register(m.get_recovery_status.handled_by(handler.get))
     if options.has_source:  # the bucket of archive mode may have ended long ago
         process.health_hooks.append(lambda health: replace(health, recovery_problem=handler.problem))
         process.spawn(handler.run())
@@ -132,26 +132,28 @@ class ReadHandlers:
 
     def register(self, rpc: RpcPeer) -> None:
         rpc.register(
-            m.Read.handled_by(self._read),
-            m.ReleaseRead.handled_by(lambda release: self._release(release.read_id)),
-            m.FindTimestamp.handled_by(self._find_timestamp),
-            m.FindLargestTimestamp.handled_by(self._find_largest_timestamp),
-            Cancel.handled_by(partial(self._cancel, rpc)),
+            m.read.handled_with_call(self._read),
+            m.release_read.handled_by(self._release),
+            m.find_timestamp.handled_by(self._reader.by_time),
+            m.find_largest_timestamp.handled_by(self._reader.largest_timestamp),
+            cancel.handled_by(partial(self._cancel, rpc)),
         )
 
-    async def _read(self, request: m.Read, call: Call) -> m.ReadResult:
+    async def _read(
+        self, call: Call, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool
+    ) -> m.ReadResult:
         try:
             data = await self._reader.read(
-                request.part,
-                request.offset,
-                max_bytes=request.max_bytes,
-                stop=request.stop,
-                committed=request.committed,
+                part,
+                offset,
+                max_bytes=max_bytes,
+                stop=stop,
+                committed=committed,
                 following=True,
             )
         except CorruptFile as error:
             if self._on_corrupt is not None:
-                self._on_corrupt(request.part, error.where)
+                self._on_corrupt(part, error.where)
             raise
         call.reply_fds = list(dict.fromkeys(span.fd for result in (data, *data.following) for span in result.spans))
         fd_indexes = {fd: index for index, fd in enumerate(call.reply_fds)}
@@ -163,20 +165,14 @@ class ReadHandlers:
         following = tuple(m.FollowingRead(spans_of(result), result.aborted, result.stop) for result in data.following)
         return m.ReadResult(call.id, spans_of(data), data.aborted, data.stop, following)
 
-    async def _find_timestamp(self, request: m.FindTimestamp, _: Call) -> TimestampOffset | None:
-        return await self._reader.by_time(request.part, request.timestamp_ms, start=request.start, stop=request.stop)
-
-    async def _find_largest_timestamp(self, request: m.FindLargestTimestamp, _: Call) -> TimestampOffset | None:
-        return await self._reader.largest_timestamp(request.part, start=request.start, stop=request.stop)
-
     def _release(self, read_id: int) -> None:
         if (data := self._unreleased.pop(read_id, None)) is not None:
             data.release()
 
-    def _cancel(self, rpc: RpcPeer, cancel: Cancel) -> None:
+    def _cancel(self, rpc: RpcPeer, call_id: int) -> None:
         """Cancel a call of any kind. If it is a read whose reply crossed the cancellation, release its data."""
-        rpc.cancel_handler(cancel.call_id)
-        self._release(cancel.call_id)
+        rpc.cancel_handler(call_id)
+        self._release(call_id)
 
 
 # --- Responds to queries for the archive's recovery point, and watches it for the health. Event loop only.
@@ -205,12 +201,12 @@ class RecoveryHandler:
         self._failing = GracePeriod(clock)
         self._reading = asyncio.Lock()
 
-    async def get(self, request: m.GetRecoveryStatus, _: Call) -> RecoveryStatus:
-        task = self._start_read(request.max_age_ms)
+    async def get(self, max_age_ms: int, wait_ms: int) -> RecoveryStatus:
+        task = self._start_read(max_age_ms)
         if task.done():
             task.result()
             return await self._advance_last_result()
-        left_ms = self._started_ms + request.wait_ms - self._clock.monotonic_ms()
+        left_ms = self._started_ms + wait_ms - self._clock.monotonic_ms()
         await asyncio.wait([task], timeout=max(0, left_ms) / 1000)
         if not task.done():
             return replace(self._status, error=_NO_RESPONSE)
@@ -267,31 +263,31 @@ class RecoveryHandler:
 
 # --- RPC handlers that report the topics found by polling the bucket, in archive mode and watch mode.
 def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
-    async def poll_topics(request: m.PollTopics, _: Call) -> m.TopicChanges:
+    async def poll_topics() -> m.TopicChanges:
         return m.TopicChanges(
             *await poller.wait_for_changes(), complete=poller.is_drained, awaits_bucket=poller.awaits_bucket
         )
 
-    async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
+    async def get_fleet() -> m.Fleet:
         bucket = poller.bucket
         unreadable: dict[int, str] = {}
         nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys, unreadable.__setitem__)))
         return m.Fleet(nodes, poller.owners, unreadable)
 
     process.rpc.register(
-        m.PollTopics.handled_by(poll_topics),
-        m.GetFleet.handled_by(get_fleet),
-        m.GetKafkaTopic.handled_by(lambda request, _: read_kafka_topics(poller.bucket, request.topic_id)),
+        m.poll_topics.handled_by(poll_topics),
+        m.get_fleet.handled_by(get_fleet),
+        m.get_kafka_topic.handled_by(lambda topic_id: read_kafka_topics(poller.bucket, topic_id)),
     )
 
 
 def register_archive_handlers(process: TiererProcess, poller: BucketPoller) -> None:
-    async def open_archive(request: m.OpenArchive, _: Call) -> tuple[ArchivedTopic, ...]:
+    async def open_archive() -> tuple[ArchivedTopic, ...]:
         topics = await poller.open()
         process.spawn(poller.run())
         return topics
 
-    process.rpc.register(m.OpenArchive.handled_by(open_archive))
+    process.rpc.register(m.open_archive.handled_by(open_archive))
 
 
 # --- Reads Kafka's topic settings from the bucket for `tierd topics`, in mirror, watch and archive mode.

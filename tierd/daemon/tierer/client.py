@@ -22,7 +22,7 @@ from tierd.daemon.tierer.messages import Health
 from tierd.daemon.tierer.wal import WalClient
 from tierd.ipc.channel import SpawnedChild
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
-from tierd.ipc.rpc import Notification, Request, StreamingRequest
+from tierd.ipc.rpc import Notification, Request
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.format.views import Claim, ClaimState, RemotePartition, RemoteStatus, TopicOrigin
 from tierd.remote.wrappers.metering import Latencies
@@ -103,11 +103,11 @@ class TiererClient:
     async def _start_process[Reply](self, session: Session[Reply]) -> Reply:
         spawned, self._spawned = self._spawned, None
         await self._child.start(spawned)
-        await self.rpc.call(m.Configure(self._options))
+        await self.rpc.call(m.configure(self._options))
         return await session.open()
 
     async def _ping(self) -> m.Health:
-        health = await self.rpc.call(m.Ping())
+        health = await self.rpc.call(m.ping())
         self.counters.update(health)
         if health.read_arrivals > self.heartbeat.health.read_arrivals:
             self.last_download_ms = self._clock.monotonic_ms()
@@ -150,7 +150,7 @@ class TiererClient:
         """Apply the settings that can change at run time. A restarted tierer uses all of *options*."""
         self._options = options
         try:
-            await self.rpc.call(m.Reconfigure(options))
+            await self.rpc.call(m.reconfigure(options))
         except RemoteUnavailable:
             log.info("the tierer is not running; the changed settings apply when it restarts")
 
@@ -163,7 +163,7 @@ class TiererClient:
         if not self._child.exited.is_set():
             try:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
-                    await self.rpc.call(m.Stop())
+                    await self.rpc.call(m.stop())
             except (TimeoutError, TierdError) as error:
                 log.warning(
                     "the tierer did not stop in time: %s", str(error) or f"no reply within {STOP_TIMEOUT_S:.0f} s"
@@ -229,9 +229,7 @@ class TiererClient:
         except TierdError, TimeoutError:
             return None
 
-    async def run_command[Reply](
-        self, request: StreamingRequest[Reply, CommandProgress], report: ProgressCallback
-    ) -> Reply:
+    async def run_command[Reply](self, request: Request[Reply, CommandProgress], report: ProgressCallback) -> Reply:
         """Like `call`, but pass the command's progress to *report*."""
         self._require_ready()
         return await self.rpc.stream(request, report)
@@ -242,7 +240,7 @@ class TiererClient:
         if self.heartbeat.unresponsive_reason is not None:
             raise RemoteUnavailable(self.heartbeat.unresponsive_reason)
         found: dict[PartitionId, RemoteStatus] = {}
-        await self.rpc.stream(m.GetStatus(), lambda rows: found.update((row.remote.id, row) for row in rows))
+        await self.rpc.stream(m.get_status(), lambda rows: found.update((row.remote.id, row) for row in rows))
         return found
 
     def _require_ready(self) -> None:
@@ -256,14 +254,16 @@ class TiererClient:
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
         """Read remote batches. The returned slice owns its file descriptors until it is released."""
         self._require_ready()
-        reply, fds = await self.rpc.call_for_fds(m.Read(part, offset, max_bytes, stop, committed))
+        reply, fds = await self.rpc.call_for_fds(
+            m.read(part, offset, max_bytes=max_bytes, stop=stop, committed=committed)
+        )
         channel = self._child.channel
 
         def release() -> None:
             for fd in fds:
                 os.close(fd)
             if self._child.channel is channel:  # a restarted tierer does not know this read
-                self.rpc.notify(m.ReleaseRead(reply.read_id))
+                self.rpc.notify(m.release_read(reply.read_id))
 
         def to_slice(result: m.ReadResult | m.FollowingRead) -> LogSlice:
             spans = tuple(FileSpan(fds[span.fd_index], span.position, span.length) for span in result.spans)
@@ -282,38 +282,38 @@ class TiererClient:
         return records
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
-        return await self.call_if_responsive(m.FindTimestamp(part, timestamp_ms, start, stop))
+        return await self.call_if_responsive(m.find_timestamp(part, timestamp_ms, start=start, stop=stop))
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
-        return await self.call_if_responsive(m.FindLargestTimestamp(part, start, stop))
+        return await self.call_if_responsive(m.find_largest_timestamp(part, start=start, stop=stop))
 
     async def seed(self, part: PartitionId) -> LogSeed:
-        return await self.call(m.GetProducerState(part))
+        return await self.call(m.get_producer_state(part))
 
     async def compare_segments(self, view: PartitionView) -> tuple[ComparedSegment, ...]:
-        return await self.call(m.CompareSegments(view))
+        return await self.call(m.compare_segments(view))
 
     async def record_deletion(self, part: PartitionId, offset: int) -> None:
-        await self.call(m.RecordDeletion(part, offset))
+        await self.call(m.record_deletion(part, offset))
 
     async def publish_head(self, part: PartitionId) -> None:
-        await self.call(m.PublishHead(part))
+        await self.call(m.publish_head(part))
 
     async def upload_now(self, ends: dict[PartitionId, int]) -> dict[PartitionId, str]:
-        return await self.call_while_responsive(m.UploadNow(ends))
+        return await self.call_while_responsive(m.upload_now(ends))
 
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
-        await self.call(m.HoldUploads(part))
+        await self.call(m.hold_uploads(part))
         return self.remotes.get(part)
 
     async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
-        return await self.call_if_responsive(m.VerifyRange(part, start, stop))
+        return await self.call_if_responsive(m.verify_range(part, start, stop))
 
     async def check_topic_name(self, topic: str) -> str | None:
-        return await self.call_if_responsive(m.CheckTopicName(topic))
+        return await self.call_if_responsive(m.check_topic_name(topic))
 
     async def has_conditional_writes(self) -> bool:
-        return await self.call_if_responsive(m.ProbeConditionalWrites())
+        return await self.call_if_responsive(m.probe_conditional_writes())
 
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         assert self._session is not None
@@ -340,7 +340,7 @@ class TiererClient:
             self.local_state.topic_deleted(topic, topic_id, partitions, deleted_ms)
 
     async def retire_topic(self, topic_id: Uuid) -> None:
-        await self.call(m.RetireTopic(topic_id))
+        await self.call(m.retire_topic(topic_id))
 
     def topic_removed(self, topic_id: Uuid) -> None:
         if self.local_state is not None:
@@ -407,7 +407,7 @@ class HeartbeatTimeouts:
 class Heartbeat:
     """Pings the tierer process periodically, records its health, and kills it if it hangs.
 
-    *ping* sends one Ping and *kill* kills the tierer.
+    *ping* sends one `ping`, and *kill* kills the tierer.
     """
 
     def __init__(
@@ -572,12 +572,12 @@ class LocalStateCache:
             self._unsent.add(key)
         elif isinstance(key, PartitionId):
             if key in self._views:
-                self._notify(m.PartitionChanged(self._views[key]))
+                self._notify(m.partition_changed(self._views[key]))
         elif key in self._topics:
-            self._notify(m.TopicChanged(self._topics[key]))
+            self._notify(m.topic_changed(self._topics[key]))
         elif key in self._removed:
             self._removed.remove(key)
-            self._notify(m.TopicRemoved(key))
+            self._notify(m.topic_removed(key))
 
 
 # --- Waits for work that may take long, but not after it has become pointless.

@@ -1,6 +1,6 @@
 """The RPC messages between the broker and the tierer, the child process that accesses the bucket.
 
-Every message is idempotent. The broker first sends Configure, then the open request of its mode. After that, messages
+Every message is idempotent. The broker first sends `configure`, then the open request of its mode. After that, messages
 may come in any order.
 """
 
@@ -10,7 +10,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.topic_changes import RevisedConfig
 from tierd.config.validation import Protection
-from tierd.ipc.rpc import Notification, Request, StreamingRequest
+from tierd.ipc.rpc import Notice, Procedure, with_progress
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.reader.catalog.status_queries import DeletedTopic, RefusedDelete
 from tierd.reader.inventory.open_notices import OpenNotices
@@ -45,26 +45,22 @@ from tierd.watch.model.replicas import EndOffsets, PinSpace
 
 
 # --- process lifecycle (all modes) -----------------------------------------------------------------------------------
-@dataclass(frozen=True)
-class Configure(Request[None]):
+@Procedure
+def configure(options: TiererOptions, /) -> None:
     """The broker's first request to a new tierer.
 
     Take the state directory's lock, open the catalog and register the handlers of the mode.
     """
 
-    options: TiererOptions
 
-
-@dataclass(frozen=True)
-class Reconfigure(Request[None]):
-    """A request to apply those of *options* that can change at run time."""
-
-    options: TiererOptions
+@Procedure
+def reconfigure(options: TiererOptions, /) -> None:
+    """Apply those of *options* that can change at run time."""
 
 
 @dataclass(frozen=True)
 class Health:
-    """The reply to Ping. The defaults describe a healthy tierer, or one that is not configured yet."""
+    """The reply to `ping`. The defaults describe a healthy tierer, or one that is not configured yet."""
 
     bucket_unresponsive_ms: int = 0
     """Time since the first failed bucket request, if none has succeeded since."""
@@ -93,24 +89,22 @@ class Health:
     """Of the S3 requests since this process started."""
 
 
-@dataclass(frozen=True)
-class Ping(Request[Health]):
+@Procedure
+def ping() -> Health:
     """The broker's heartbeat request. The tierer replies regardless of other work."""
 
 
-@dataclass(frozen=True)
-class Stop(Request[None]):
-    """A request to abandon uploads and close everything. The process exits when the broker then closes the socket."""
+@Procedure
+def stop() -> None:
+    """Abandon uploads and close everything. The process exits when the broker then closes the socket."""
 
 
-@dataclass(frozen=True)
-class GetUsage(Request[tuple[UsageRow, ...]]):
-    """A request for bucket request counts: of this process, or of *month* ("2026-12"; by default the current one)."""
+@Procedure
+def get_usage(month: str | None, /, *, since_start: bool, by_topic: bool) -> tuple[UsageRow, ...]:
+    """Return bucket request counts: of this process, or of *month* ("2026-12"; by default the current one).
 
-    month: str | None = None
-    since_start: bool = False
-    by_topic: bool = True
-    """If False, the reply has one row for each operation, with an empty topic."""
+    Without *by_topic*, the reply has one row for each operation, with an empty topic.
+    """
 
 
 # --- remote reads (all modes) ----------------------------------------------------------------------------------------
@@ -141,43 +135,28 @@ class ReadResult:
     following: tuple[FollowingRead, ...] = ()
 
 
-@dataclass(frozen=True)
-class Read(Request[ReadResult]):
-    """A request to read batches through the cache. If it is cancelled, its download still completes into the cache."""
-
-    part: PartitionId
-    offset: int
-    max_bytes: int
-    stop: int
-    committed: bool
+@Procedure
+def read(part: PartitionId, offset: int, /, *, max_bytes: int, stop: int, committed: bool) -> ReadResult:
+    """Read batches through the cache. If it is cancelled, its download still completes into the cache."""
 
 
-@dataclass(frozen=True)
-class ReleaseRead(Notification):
+@Notice
+def release_read(read_id: int, /) -> None:
     """A notice that the broker has sent the data of a read to its client, so the cache may reclaim the space."""
 
-    read_id: int
+
+@Procedure
+def find_timestamp(part: PartitionId, timestamp_ms: int, /, *, start: int, stop: int) -> TimestampOffset | None: ...
 
 
-@dataclass(frozen=True)
-class FindTimestamp(Request[TimestampOffset | None]):
-    part: PartitionId
-    timestamp_ms: int
-    start: int
-    stop: int
-
-
-@dataclass(frozen=True)
-class FindLargestTimestamp(Request[TimestampOffset | None]):
-    part: PartitionId
-    start: int
-    stop: int
+@Procedure
+def find_largest_timestamp(part: PartitionId, /, *, start: int, stop: int) -> TimestampOffset | None: ...
 
 
 # --- uploads and admin commands (own mode and watch mode) ------------------------------------------------------------
-@dataclass(frozen=True)
-class GetStatus(StreamingRequest[None, tuple[RemoteStatus, ...]]):
-    """A request for the upload status of each partition.
+@with_progress(tuple[RemoteStatus, ...])
+def get_status() -> None:
+    """Return the upload status of each partition.
 
     The rows arrive in small batches, because decoding thousands at once would stall the broker's clients.
     """
@@ -194,163 +173,121 @@ class Conditions:
     deleted_records: tuple[DeletedRecords, ...] = ()
 
 
-@dataclass(frozen=True)
-class GetConditions(Request[Conditions]):
-    """A request for the information in `tierd status` that is not specific to a partition."""
+@Procedure
+def get_conditions() -> Conditions:
+    """Return the information in `tierd status` that is not specific to a partition."""
 
 
-@dataclass(frozen=True)
-class GetSourcePolicies(Request[dict[Uuid, SourcePolicy]]):
-    """A request for the last known cleanup policies of Kafka's topics, by the id under which they are archived."""
+@Procedure
+def get_source_policies() -> dict[Uuid, SourcePolicy]:
+    """Return the last known cleanup policies of Kafka's topics, by the id under which they are archived."""
 
 
-@dataclass(frozen=True)
-class GetFailures(Request[tuple[Failure, ...]]):
-    """A request for all current archiving failures."""
+@Procedure
+def get_failures() -> tuple[Failure, ...]:
+    """Return all current archiving failures."""
 
 
-@dataclass(frozen=True)
-class GetBucketTime(Request[int | None]):
-    """A request for the bucket's time. The reply is None if it has no clock of its own or has not responded yet."""
+@Procedure
+def get_bucket_time() -> int | None:
+    """Return the bucket's time. The reply is None if it has no clock of its own or has not responded yet."""
 
 
-@dataclass(frozen=True)
-class ProbeConditionalWrites(Request[bool]):
+@Procedure
+def probe_conditional_writes() -> bool:
     """A query whether the object store enforces conditional writes."""
 
 
-@dataclass(frozen=True)
-class CheckTopicName(Request[str | None]):
-    """A request for the reason why the object store would reject the keys of this topic. The reply may be None."""
-
-    topic: str
+@Procedure
+def check_topic_name(topic: str, /) -> str | None:
+    """Return the reason why the object store would reject the keys of this topic. The reply may be None."""
 
 
-@dataclass(frozen=True)
-class Copy(StreamingRequest[CommandResult, CommandProgress]):
-    """The request of `tierd copy`: upload all eligible segments now.
+@with_progress(CommandProgress)
+def copy(*, wait: bool, timeout_ms: int | None, roll: bool) -> CommandResult:
+    """For `tierd copy`: upload all eligible segments now.
 
     For `--roll`, the broker first rolls and flushes its logs and sends their new state. In watch mode, the tierer
     uploads the stable part of the active segments instead.
     """
 
-    wait: bool = True
-    timeout_ms: int | None = None
-    roll: bool = False
 
-
-@dataclass(frozen=True)
-class PlanCopy(Request[CommandResult]):
+@Procedure
+def plan_copy(*, roll: bool) -> CommandResult:
     """The request of `tierd copy --dry-run`. With *roll*, treat the active segments, as last reported, as closed."""
 
-    roll: bool = False
+
+@Procedure
+def list_keys() -> tuple[KeyUsage, ...]:
+    """For `tierd keys list`: return the encryption keys and how much data each one encrypts."""
 
 
-@dataclass(frozen=True)
-class ListKeys(Request[tuple[KeyUsage, ...]]):
-    """The request of `tierd keys list`: return the encryption keys and how much data each one encrypts."""
+@with_progress(CommandProgress)
+def rotate_keys(*, dry: bool) -> CommandResult:
+    """For `tierd keys rotate`: re-encrypt the segments' data keys with the active key."""
 
 
-@dataclass(frozen=True)
-class RotateKeys(StreamingRequest[CommandResult, CommandProgress]):
-    """The request of `tierd keys rotate`: re-encrypt the segments' data keys with the active key."""
-
-    dry: bool = False
+@with_progress(CommandProgress)
+def sweep_bucket(*, dry: bool, purge: bool) -> SweepResult:
+    """For `tierd sweep`: delete orphaned objects and, with *purge*, noncurrent object versions."""
 
 
-@dataclass(frozen=True)
-class SweepBucket(StreamingRequest[SweepResult, CommandProgress]):
-    """The request of `tierd sweep`: delete orphaned objects and, with *purge*, noncurrent object versions."""
-
-    dry: bool
-    purge: bool = False
-
-
-@dataclass(frozen=True)
-class PlanErasure(Request[ErasePlan]):
+@Procedure
+def plan_erasure(target: EraseTarget, before_ms: int | None, local: tuple[LocalSegments, ...], /) -> ErasePlan:
     """The first request of `tierd erase`: choose the offsets to erase. *local* is empty in watch mode."""
 
-    target: EraseTarget
-    before_ms: int | None
-    local: tuple[LocalSegments, ...]
+
+@Procedure
+def record_erasure(erasure: Erasure, /) -> None:
+    """Record the erased offsets in the partition heads."""
 
 
-@dataclass(frozen=True)
-class RecordErasure(Request[None]):
-    """A request to record the erased offsets in the partition heads."""
-
-    erasure: Erasure
+@with_progress(CommandProgress)
+def erase_objects(erasure: Erasure, /) -> EraseResult:
+    """Delete the objects, cached data and pins of a recorded erasure."""
 
 
-@dataclass(frozen=True)
-class EraseObjects(StreamingRequest[EraseResult, CommandProgress]):
-    """A request to delete the objects, cached data and pins of a recorded erasure."""
-
-    erasure: Erasure
-
-
-@dataclass(frozen=True)
-class RepairTopicFile(Request[None]):
+@Procedure
+def repair_topic_file(topic_id: Uuid, /) -> None:
     """A request of `tierd verify --heal`: rewrite the topic's file if it is corrupt."""
 
-    topic_id: Uuid
 
-
-@dataclass(frozen=True)
-class RecheckRange(Request[int]):
-    """The request of `tierd verify --heal`: check the segments of offsets [start, stop) and re-upload corrupt ones.
+@Procedure
+def recheck_range(part: PartitionId, start: int, stop: int, /) -> int:
+    """For `tierd verify --heal`: check the segments of offsets [start, stop) and re-upload corrupt ones.
 
     The reply is the number of segments that will be read.
     """
 
-    part: PartitionId
-    start: int
-    stop: int
+
+@Procedure
+def get_gaps() -> tuple[GapRow, ...]:
+    """For `tierd gaps`: list the lost offset ranges."""
 
 
-@dataclass(frozen=True)
-class GetGaps(Request[tuple[GapRow, ...]]):
-    """The request of `tierd gaps`: list the lost offset ranges."""
+@Procedure
+def accept_gap(
+    topic: str, partition: int | None, start: int | None, stop: int | None, /, *, who: str, why: str, dry: bool
+) -> tuple[GapRow, ...]:
+    """Accept the loss of offsets in [start, stop), or all the partition's losses if both are None.
+
+    *partition* is None for all gaps of all topics that have had this name. The result may then be empty.
+    """
 
 
-@dataclass(frozen=True)
-class AcceptGap(Request[tuple[GapRow, ...]]):
-    """A request to accept the loss of offsets in [start, stop), or all the partition's losses if both are None."""
-
-    topic: str
-    partition: int | None
-    """None for all gaps of all topics that have had this name. The result may then be empty."""
-    start: int | None
-    stop: int | None
-    who: str
-    why: str
-    dry: bool
+@Procedure
+def acknowledge(topic: str, /, *, who: str, why: str, dry: bool) -> OpenNotices:
+    """Acknowledge the open notices of a topic. The reply lists them."""
 
 
-@dataclass(frozen=True)
-class Acknowledge(Request[OpenNotices]):
-    """A request to acknowledge the open notices of a topic. The reply lists them."""
-
-    topic: str
-    who: str
-    why: str
-    dry: bool
+@Procedure
+def vouch_for_pins(topic: str, /, *, dry: bool) -> tuple[PinnedRange, ...]:
+    """Upload the stranded pins of a topic, in watch mode. The reply lists them."""
 
 
-@dataclass(frozen=True)
-class VouchForPins(Request[tuple[PinnedRange, ...]]):
-    """A request to upload the stranded pins of a topic, in watch mode. The reply lists them."""
-
-    topic: str
-    dry: bool
-
-
-@dataclass(frozen=True)
-class SetPause(Request[PauseResult]):
-    """A request to suspend uploads (`tierd pause`), or to resume them if *pause* is None (`tierd resume`)."""
-
-    pause: Pause | None
-    dry: bool
+@Procedure
+def set_pause(pause: Pause | None, /, *, dry: bool) -> PauseResult:
+    """Suspend uploads (`tierd pause`), or to resume them if *pause* is None (`tierd resume`)."""
 
 
 @dataclass(frozen=True)
@@ -361,25 +298,19 @@ class RetentionPreviews:
     """Only the partitions in which a segment expires or is held back."""
 
 
-@dataclass(frozen=True)
-class PreviewRetention(Request[RetentionPreviews]):
-    """The request of `tierd retention`: return what expires in the next *within_ms*, for one topic or all."""
-
-    within_ms: int
-    topic: str | None
+@Procedure
+def preview_retention(within_ms: int, topic: str | None, /) -> RetentionPreviews:
+    """For `tierd retention`: return what expires in the next *within_ms*, for one topic or all."""
 
 
-@dataclass(frozen=True)
-class PreviewChange(Request[tuple[ChangePreview, ...]]):
-    """The request of `tierd topics alter` and `delete`: return what the change removes from each of the *logs*."""
-
-    logs: tuple[ChangedLog, ...]
-    delete_all: bool
+@Procedure
+def preview_change(logs: tuple[ChangedLog, ...], /, *, delete_all: bool) -> tuple[ChangePreview, ...]:
+    """For `tierd topics alter` and `delete`: return what the change removes from each of the *logs*."""
 
 
 @dataclass(frozen=True)
 class Explanations:
-    """The reply to ExplainPartition: why segments have not been uploaded, evicted or deleted yet.
+    """The reply to `explain_partition`: why segments have not been uploaded, evicted or deleted yet.
 
     A field is None if the partition has no such segment.
     """
@@ -392,291 +323,216 @@ class Explanations:
     """Why the oldest remote segment has not been deleted."""
 
 
-@dataclass(frozen=True)
-class ExplainPartition(Request[Explanations]):
-    """The request of `tierd why`: explain why the partition's segments have not been uploaded, evicted or deleted."""
-
-    part: PartitionId
+@Procedure
+def explain_partition(part: PartitionId, /) -> Explanations:
+    """For `tierd why`: explain why the partition's segments have not been uploaded, evicted or deleted."""
 
 
-@dataclass(frozen=True)
-class GetStored(Request[tuple[StoredRow, ...]]):
-    """The request of `tierd cost`: return how much data each topic has in the bucket."""
+@Procedure
+def get_stored(*, by_topic: bool) -> tuple[StoredRow, ...]:
+    """For `tierd cost`: return how much data each topic has in the bucket.
 
-    by_topic: bool = True
-    """If False, the reply is one row with the sums and an empty topic."""
+    Without *by_topic*, the reply is one row with the sums and an empty topic.
+    """
 
 
 # --- own mode: broker to tierer --------------------------------------------------------------------------------------
-@dataclass(frozen=True)
-class Open(Request[OpenReport]):
+@Procedure
+def open_bucket(request: OpenRequest, /) -> OpenReport:
     """The open request of own mode: claim the bucket and start uploading.
 
     Fails with StartRefused if this daemon must not write there.
     """
 
-    request: OpenRequest
+
+@Notice
+def partition_changed(view: PartitionView, /) -> None: ...
 
 
-@dataclass(frozen=True)
-class PartitionChanged(Notification):
-    view: PartitionView
+@Notice
+def topic_changed(state: TopicState, /) -> None: ...
 
 
-@dataclass(frozen=True)
-class TopicChanged(Notification):
-    state: TopicState
+@with_progress(CommandProgress)
+def evict(*, dry: bool) -> CommandResult:
+    """For `tierd evict`: delete the local segments that have an intact copy in the bucket."""
 
 
-@dataclass(frozen=True)
-class Evict(StreamingRequest[CommandResult, CommandProgress]):
-    """The request of `tierd evict`: delete the local segments that have an intact copy in the bucket."""
-
-    dry: bool = False
+@Procedure
+def get_producer_state(part: PartitionId, /) -> LogSeed:
+    """Return the producer snapshot and the leader epochs at the end of the remote log."""
 
 
-@dataclass(frozen=True)
-class GetProducerState(Request[LogSeed]):
-    """A request for the producer snapshot and the leader epochs at the end of the remote log."""
-
-    part: PartitionId
+@Procedure
+def compare_segments(view: PartitionView, /) -> tuple[ComparedSegment, ...]:
+    """Return what the bucket lacks of each local segment of a log that is about to be reset."""
 
 
-@dataclass(frozen=True)
-class CompareSegments(Request[tuple[ComparedSegment, ...]]):
-    """A request for what the bucket lacks of each local segment of a log that is about to be reset."""
-
-    view: PartitionView
+@Procedure
+def record_deletion(part: PartitionId, offset: int, /) -> None:
+    """Record in the catalog that a client has deleted the records below *offset*."""
 
 
-@dataclass(frozen=True)
-class RecordDeletion(Request[None]):
-    """A request to record in the catalog that a client has deleted the records below *offset*."""
-
-    part: PartitionId
-    offset: int
+@Procedure
+def publish_head(part: PartitionId, /) -> None:
+    """Write the partition's head (its metadata object). The reply comes once it matches the catalog."""
 
 
-@dataclass(frozen=True)
-class PublishHead(Request[None]):
-    """A request to write the partition's head (its metadata object). The reply comes once it matches the catalog."""
-
-    part: PartitionId
+@Procedure
+def upload_now(ends: dict[PartitionId, int], /) -> dict[PartitionId, str]:
+    """Upload the closed segments that start below *ends*. The reply says why any are not uploaded."""
 
 
-@dataclass(frozen=True)
-class UploadNow(Request[dict[PartitionId, str]]):
-    """A request to upload the closed segments that start below *ends*. The reply says why any are not uploaded."""
-
-    ends: dict[PartitionId, int]
-
-
-@dataclass(frozen=True)
-class HoldUploads(Request[None]):
+@Procedure
+def hold_uploads(part: PartitionId, /) -> None:
     """A request that returns once the partition has no running upload and the outcome of earlier ones is known."""
 
-    part: PartitionId
+
+@Procedure
+def verify_range(part: PartitionId, start: int, stop: int, /) -> bool:
+    """Check whether a LIST shows complete segments for all offsets in [start, stop)."""
 
 
-@dataclass(frozen=True)
-class VerifyRange(Request[bool]):
-    """A request to check whether a LIST shows complete segments for all offsets in [start, stop)."""
-
-    part: PartitionId
-    start: int
-    stop: int
+@Procedure
+def write_backup(series: Series, raw: bytes, /) -> None:
+    """Write the next file in a series of group offset or ACL backups."""
 
 
-@dataclass(frozen=True)
-class WriteBackup(Request[None]):
-    """A request to write the next file in a series of group offset or ACL backups."""
-
-    series: Series
-    raw: bytes
+@Procedure
+def write_coverage(report: CoverageReport, /) -> None: ...
 
 
-@dataclass(frozen=True)
-class WriteCoverage(Request[None]):
-    report: CoverageReport
+@Procedure
+def flush_metadata() -> None:
+    """Write the pending topic files and heads now."""
 
 
-@dataclass(frozen=True)
-class FlushMetadata(Request[None]):
-    """A request to write the pending topic files and heads now."""
-
-
-@dataclass(frozen=True)
-class BindSourceCluster(Request[bool]):
+@Procedure
+def bind_source_cluster(cluster_id: str, /) -> bool:
     """A mirror's request to record its source cluster in the bucket. It fails if the bucket has another one.
 
     The reply tells whether this process found the bucket without one.
     """
 
-    cluster_id: str
+
+@Procedure
+def read_backup(series: Series, /) -> bytes | None:
+    """Return the newest file in a series of group offset or ACL backups, if there is one."""
 
 
-@dataclass(frozen=True)
-class ReadBackup(Request[bytes | None]):
-    """A request for the newest file in a series of group offset or ACL backups, if there is one."""
-
-    series: Series
+@Procedure
+def read_kafka_snapshot(series: KafkaSeries, /) -> bytes | None:
+    """Return the newest readable file of the group offsets or topic settings that were archived from Kafka."""
 
 
-@dataclass(frozen=True)
-class ReadKafkaSnapshot(Request[bytes | None]):
-    """A request for the newest readable file of the group offsets or topic settings that were archived from Kafka."""
-
-    series: KafkaSeries
+@Procedure
+def read_protection(*, includes_owner: bool, must_decide: bool) -> Protection:
+    """Return what the bucket records of the logins and ACLs of its source. See `kafka_series.read_protection`."""
 
 
-@dataclass(frozen=True)
-class ReadProtection(Request[Protection]):
-    """A request for what the bucket records of the logins and ACLs of its source. See `read_protection`."""
-
-    includes_owner: bool
-    must_decide: bool = False
-
-
-@dataclass(frozen=True)
-class ChooseResumePoint(Request[ResumePoint]):
-    """A request for the offsets at which Kafka's groups skip no input whose output is missing from *logs*."""
-
-    logs: tuple[ContinuedLog, ...]
+@Procedure
+def choose_resume_point(logs: tuple[ContinuedLog, ...], /) -> ResumePoint:
+    """Return the offsets at which Kafka's groups skip no input whose output is missing from *logs*."""
 
 
 # --- own mode: tierer to broker (see `LocalTier`) --------------------------------------------------------------------
-@dataclass(frozen=True)
-class EvictLocal(Request[int]):
-    part: PartitionId
-    local_start: int
+@Procedure
+def evict_local(part: PartitionId, local_start: int, /) -> int: ...
 
 
-@dataclass(frozen=True)
-class MoveLogStart(Request[int]):
-    part: PartitionId
-    log_start: int
+@Procedure
+def move_log_start(part: PartitionId, log_start: int, /) -> int: ...
 
 
-@dataclass(frozen=True)
-class RollSegments(Request[None]):
-    parts: tuple[PartitionId, ...]
+@Procedure
+def roll_segments(parts: tuple[PartitionId, ...], /) -> None: ...
 
 
-@dataclass(frozen=True)
-class RemoteChanged(Notification):
-    remote: RemotePartition
+@Notice
+def remote_changed(remote: RemotePartition, /) -> None: ...
 
 
-@dataclass(frozen=True)
-class ClaimChanged(Notification):
-    claim: Claim
+@Notice
+def claim_changed(claim: Claim, /) -> None: ...
 
 
-@dataclass(frozen=True)
-class TopicIsNewer(Notification):
+@Notice
+def topic_is_newer(topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None, /) -> None:
     """A notice to the broker that the bucket has a newer configuration of this topic than the registry."""
 
-    topic_id: Uuid
-    settings: RevisedConfig
-    origin: TopicOrigin | None = None
 
-
-@dataclass(frozen=True)
-class RepairsApplied(Notification):
+@Notice
+def repairs_applied(repairs: tuple[Repair, ...], /) -> None:
     """A notice to the broker of what was repaired when a pending claim succeeded."""
 
-    repairs: tuple[Repair, ...]
 
-
-@dataclass(frozen=True)
-class TombstoneWritten(Notification):
-    topic_id: Uuid
+@Notice
+def tombstone_written(topic_id: Uuid, /) -> None: ...
 
 
 # --- mirror mode, in addition to own mode's --------------------------------------------------------------------------
-@dataclass(frozen=True)
-class ReportSource(Request[None]):
+@Procedure
+def report_source(state: SourceState, /, *, writes_report: bool) -> None:
     """The fetcher's progress. With *writes_report*, the reply follows an attempt to write the node report."""
 
-    state: SourceState
-    writes_report: bool = False
+
+@Procedure
+def begin_copy(timeout_ms: int | None, /) -> None:
+    """Prepare the cut of a recovery, before `tierd copy --wait --roll` fetches from the source."""
 
 
-@dataclass(frozen=True)
-class BeginCopy(Request[None]):
-    """A request to prepare the cut of a recovery, before `tierd copy --wait --roll` fetches from the source."""
-
-    timeout_ms: int | None
+@Procedure
+def archive_source_metadata(result: CommandResult, timeout_ms: int | None, /, *, required: bool) -> CommandResult:
+    """Archive the source's groups and settings now, and add any problem to the *result* of a copy."""
 
 
-@dataclass(frozen=True)
-class ArchiveSourceMetadata(Request[CommandResult]):
-    """A request to archive the source's groups and settings now, and add any problem to the *result* of a copy."""
-
-    result: CommandResult
-    timeout_ms: int | None
-    required: bool
+@Procedure
+def record_unverified(ranges: tuple[UnverifiedOffsets, ...], /) -> None:
+    """Record unverified ranges. The reply follows once they are in the catalog."""
 
 
-@dataclass(frozen=True)
-class RecordUnverified(Request[None]):
-    """A request to record unverified ranges. The reply follows once they are in the catalog."""
-
-    ranges: tuple[UnverifiedOffsets, ...]
+@Procedure
+def store_findings() -> bool:
+    """Write to the bucket what the startup has found. The reply is whether no range is pending."""
 
 
-@dataclass(frozen=True)
-class StoreFindings(Request[bool]):
-    """A request to write to the bucket what the startup has found. The reply is whether no range is pending."""
+@Procedure
+def get_unverified() -> tuple[UnverifiedRange, ...]:
+    """Return all unverified ranges, including the acknowledged ones."""
 
 
-@dataclass(frozen=True)
-class GetUnverified(Request[tuple[UnverifiedRange, ...]]):
-    """A request for all unverified ranges, including the acknowledged ones."""
+@Procedure
+def get_recovery_point(part: PartitionId, /) -> int | None: ...
 
 
-@dataclass(frozen=True)
-class GetRecoveryPoint(Request[int | None]):
-    part: PartitionId
+@Procedure
+def get_delete_retention(topic_id: Uuid, since_ms: int, /) -> int | None:
+    """Return the lowest archived `delete.retention.ms` of a topic since a time."""
 
 
-@dataclass(frozen=True)
-class GetDeleteRetention(Request[int | None]):
-    """A request for the lowest archived `delete.retention.ms` of a topic since a time."""
-
-    topic_id: Uuid
-    since_ms: int
+@Procedure
+def get_upload_totals() -> tuple[int, int]:
+    """Return the number and the stored size of the segments that this tierer has uploaded."""
 
 
-@dataclass(frozen=True)
-class GetUploadTotals(Request[tuple[int, int]]):
-    """A request for the number and the stored size of the segments that this tierer has uploaded."""
+@Procedure
+def get_source_topic_id(topic_id: Uuid, /) -> Uuid | None:
+    """Return the source's id of a mirrored topic in the topics snapshot. It is NO_ID if the source had none."""
 
 
-@dataclass(frozen=True)
-class GetSourceTopicId(Request[Uuid | None]):
-    """A request for the source's id of a mirrored topic in the topics snapshot. It is NO_ID if the source had none."""
-
-    topic_id: Uuid
+@Procedure
+def retire_topic(topic_id: Uuid, /) -> None:
+    """Record that a completely uploaded topic stays in the bucket without a local topic."""
 
 
-@dataclass(frozen=True)
-class RetireTopic(Request[None]):
-    """A request to record that a completely uploaded topic stays in the bucket without a local topic."""
-
-    topic_id: Uuid
-
-
-@dataclass(frozen=True)
-class TopicRemoved(Notification):
+@Notice
+def topic_removed(topic_id: Uuid, /) -> None:
     """A notice that the local logs of a retired topic are gone."""
-
-    topic_id: Uuid
 
 
 # --- bucket polling (archive mode and watch mode) --------------------------------------------------------------------
-@dataclass(frozen=True)
-class OpenArchive(Request[tuple[ArchivedTopic, ...]]):
+@Procedure
+def open_archive() -> tuple[ArchivedTopic, ...]:
     """The open request of archive mode: scan the bucket, start polling it, and return all topics."""
 
 
@@ -692,8 +548,8 @@ class TopicChanges:
     """Whether the bucket's unavailability is the cause of `stale_reason`."""
 
 
-@dataclass(frozen=True)
-class PollTopics(Request[TopicChanges]):
+@Procedure
+def poll_topics() -> TopicChanges:
     """A long poll for the changes to the bucket's topics since the previous reply."""
 
 
@@ -706,45 +562,42 @@ class Fleet:
     """The error for each node whose report cannot be parsed."""
 
 
-@dataclass(frozen=True)
-class GetFleet(Request[Fleet]):
-    """A request for the reports that watch mode instances have written to the bucket, for `tierd status`."""
+@Procedure
+def get_fleet() -> Fleet:
+    """Return the reports that watch mode instances have written to the bucket, for `tierd status`."""
 
 
-@dataclass(frozen=True)
-class GetRecoveryStatus(Request[RecoveryStatus]):
-    """A request for the recovery point of the whole archive. A mirror also handles it."""
+@Procedure
+def get_recovery_status(max_age_ms: int, wait_ms: int, /) -> RecoveryStatus:
+    """Return the recovery point of the whole archive. A mirror also handles it.
 
-    max_age_ms: int
-    """The bucket is read again if the last read is this old."""
-    wait_ms: int
-    """Once a read has taken this long, the previous result is returned."""
-
-
-@dataclass(frozen=True)
-class GetKafkaTopic(Request[KafkaTopicFile | None]):
-    """A request for the newest snapshot of Kafka's topic settings, reduced to one topic unless that is None."""
-
-    topic_id: Uuid | None
-
-
-# --- watch mode: only the tierer scans Kafka's log directories and queries the cluster -------------------------------
-@dataclass(frozen=True)
-class OpenWatch(Request[None]):
-    """The open request of watch mode: start pinning and uploading Kafka's segments.
-
-    Topics and replicas then arrive through PollTopics and PollReplicas.
+    The bucket is read again if the last read is *max_age_ms* old. Once a read has taken *wait_ms*, the previous result
+    is returned.
     """
 
 
-@dataclass(frozen=True)
-class GetOwnReport(Request[Fleet]):
-    """A request for this instance's current node report and partitions. It does not access the bucket."""
+@Procedure
+def get_kafka_topic(topic_id: Uuid | None, /) -> KafkaTopicFile | None:
+    """Return the newest snapshot of Kafka's topic settings, reduced to one topic unless that is None."""
 
 
-@dataclass(frozen=True)
-class GetExcludedTopics(Request[tuple[ExcludedTopic, ...]]):
-    """A request for the cluster's topics that are not archived by design or by configuration."""
+# --- watch mode: only the tierer scans Kafka's log directories and queries the cluster -------------------------------
+@Procedure
+def open_watch() -> None:
+    """The open request of watch mode: start pinning and uploading Kafka's segments.
+
+    Topics and replicas then arrive through poll_topics and poll_replicas.
+    """
+
+
+@Procedure
+def get_own_report() -> Fleet:
+    """Return this instance's current node report and partitions. It does not access the bucket."""
+
+
+@Procedure
+def get_excluded_topics() -> tuple[ExcludedTopic, ...]:
+    """Return the cluster's topics that are not archived by design or by configuration."""
 
 
 @dataclass(frozen=True)
@@ -755,23 +608,19 @@ class ReplicaChanges:
     """False if more changes are queued. A new tierer reports every replica, which may take several replies."""
 
 
-@dataclass(frozen=True)
-class PollReplicas(Request[ReplicaChanges]):
+@Procedure
+def poll_replicas() -> ReplicaChanges:
     """A long poll for the changes to the Kafka broker's local replicas since the previous reply."""
 
 
-@dataclass(frozen=True)
-class SetTailedPartitions(Notification):
+@Notice
+def set_tailed_partitions(parts: tuple[PartitionId, ...], /) -> None:
     """A message that lists all partitions at whose end consumers are waiting.
 
-    When their end offsets change, the tierer sends EndOffsetsChanged within about 100 ms.
+    When their end offsets change, the tierer sends end_offsets_changed within about 100 ms.
     """
 
-    parts: tuple[PartitionId, ...]
 
-
-@dataclass(frozen=True)
-class EndOffsetsChanged(Notification):
+@Notice
+def end_offsets_changed(ends: dict[PartitionId, EndOffsets], /) -> None:
     """A compact update for replicas of which only the end offsets have changed."""
-
-    ends: dict[PartitionId, EndOffsets]

@@ -23,14 +23,16 @@ from tierd.daemon.tierer.indexer.schedule import ScheduledIndexer
 from tierd.daemon.tierer.process import TiererProcess
 from tierd.daemon.tierer.wal import register_wal_handlers
 from tierd.ipc.rpc import Call, RpcPeer
+from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.format.segment.keyring import load_writer_key_ring
 from tierd.remote.format.views import Claim, RemotePartition, TopicOrigin
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
+from tierd.storage.view import PartitionView
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.interface.command_results import CommandResult
-from tierd.tiering.interface.options import OpenReport, TiererOptions
+from tierd.tiering.interface.options import OpenReport, OpenRequest, SourceState, TiererOptions
 from tierd.tiering.repair.purge_check import PurgeCheck
 
 log = logging.getLogger(__name__)
@@ -75,7 +77,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache, tierer.wal_eraser)
-    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms, plan.local)))
+    process.rpc.register(m.plan_erasure.handled_by(eraser.plan))
     register_erase_handlers(process, eraser)
 
 
@@ -90,25 +92,25 @@ class BrokerProxy:
         self._rpc = rpc
 
     async def evict(self, part: PartitionId, local_start: int) -> int:
-        return await self._rpc.call(m.EvictLocal(part, local_start))
+        return await self._rpc.call(m.evict_local(part, local_start))
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
-        return await self._rpc.call(m.MoveLogStart(part, log_start))
+        return await self._rpc.call(m.move_log_start(part, log_start))
 
     async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None:
-        await self._rpc.call(m.RollSegments(parts))
+        await self._rpc.call(m.roll_segments(parts))
 
     def remote_changed(self, remote: RemotePartition) -> None:
-        self._rpc.notify(m.RemoteChanged(remote))
+        self._rpc.notify(m.remote_changed(remote))
 
     def claim_changed(self, claim: Claim) -> None:
-        self._rpc.notify(m.ClaimChanged(claim))
+        self._rpc.notify(m.claim_changed(claim))
 
     def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None:
-        self._rpc.notify(m.TopicIsNewer(topic_id, settings, origin))
+        self._rpc.notify(m.topic_is_newer(topic_id, settings, origin))
 
     def tombstone_written(self, topic_id: Uuid) -> None:
-        self._rpc.notify(m.TombstoneWritten(topic_id))
+        self._rpc.notify(m.tombstone_written(topic_id))
 
 
 class OwnModeHandlers:
@@ -120,36 +122,36 @@ class OwnModeHandlers:
 
     def register(self) -> None:
         tierer = self._tierer
-        tierer.on_late_repairs = lambda repairs: self._process.rpc.notify(m.RepairsApplied(repairs))
+        tierer.on_late_repairs = lambda repairs: self._process.rpc.notify(m.repairs_applied(repairs))
         self._process.rpc.register(
-            m.Open.handled_by(self._open),
-            m.PartitionChanged.handled_by(self._on_partition_changed),
-            m.TopicChanged.handled_by(self._on_topic_changed),
-            m.TopicRemoved.handled_by(lambda notice: tierer.topic_removed(notice.topic_id)),
-            m.Copy.handled_by(self._copy),
-            m.PlanCopy.handled_by(lambda request, _: tierer.copy_command.plan_copy(roll=request.roll)),
-            m.GetUploadTotals.handled_by(self._read_upload_totals),
-            m.Evict.handled_by(self._evict),
-            m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
-            m.CompareSegments.handled_by(lambda request, _: tierer.compare_segments(request.view)),
-            m.RecordDeletion.handled_by(lambda request, _: tierer.record_deletion(request.part, request.offset)),
-            m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
-            m.UploadNow.handled_by(lambda request, _: tierer.scheduler.upload_now(request.ends)),
-            m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),
-            m.VerifyRange.handled_by(self._verify_range),
-            m.WriteBackup.handled_by(lambda request, _: tierer.backups.write(request.series, request.raw)),
-            m.WriteCoverage.handled_by(lambda request, _: tierer.backups.write_coverage(request.report)),
-            m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
-            m.StoreFindings.handled_by(lambda request, _: tierer.store_findings()),
-            m.FlushMetadata.handled_by(self._flush_metadata),
-            m.ReadBackup.handled_by(lambda request, _: tierer.backups.read(request.series)),
-            m.ChooseResumePoint.handled_by(lambda request, _: tierer.backups.choose_resume_point(request.logs)),
-            m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.backups.read_kafka_snapshot(request.series)),
+            m.open_bucket.handled_by(self._open),
+            m.partition_changed.handled_by(self._on_partition_changed),
+            m.topic_changed.handled_by(self._on_topic_changed),
+            m.topic_removed.handled_by(tierer.topic_removed),
+            m.copy.handled_with_call(self._copy),
+            m.plan_copy.handled_by(tierer.copy_command.plan_copy),
+            m.get_upload_totals.handled_by(self._read_upload_totals),
+            m.evict.handled_with_call(self._evict),
+            m.get_producer_state.handled_by(tierer.seed),
+            m.compare_segments.handled_by(tierer.compare_segments),
+            m.record_deletion.handled_by(tierer.record_deletion),
+            m.publish_head.handled_by(tierer.publish_head),
+            m.upload_now.handled_by(tierer.scheduler.upload_now),
+            m.hold_uploads.handled_by(tierer.scheduler.wait_until_idle),
+            m.verify_range.handled_by(tierer.retention.verify_remote_range),
+            m.write_backup.handled_by(tierer.backups.write),
+            m.write_coverage.handled_by(tierer.backups.write_coverage),
+            m.record_unverified.handled_by(tierer.context.unverified.record_all),
+            m.store_findings.handled_by(tierer.store_findings),
+            m.flush_metadata.handled_by(self._flush_metadata),
+            m.read_backup.handled_by(tierer.backups.read),
+            m.choose_resume_point.handled_by(tierer.backups.choose_resume_point),
+            m.read_kafka_snapshot.handled_by(tierer.backups.read_kafka_snapshot),
         )
 
-    async def _open(self, message: m.Open, _: Call) -> OpenReport:
+    async def _open(self, request: OpenRequest) -> OpenReport:
         try:
-            report = await self._tierer.open(message.request)
+            report = await self._tierer.open(request)
         except DatabaseDamaged as error:  # opening the catalog has read only its schema
             kept = quarantine_database(self._tierer.context.options.state_dir / CATALOG)
             raise TierdError(
@@ -160,32 +162,27 @@ class OwnModeHandlers:
         self._tierer.schedule()
         return report
 
-    async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
+    async def _copy(self, call: Call, *, wait: bool, timeout_ms: int | None, roll: bool) -> CommandResult:
         command = self._tierer.copy_command
-        return await command.copy(
-            wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
-        )
+        return await command.copy(wait=wait, roll=roll, timeout_ms=timeout_ms, report=call.send_progress)
 
-    async def _read_upload_totals(self, _request: m.GetUploadTotals, _: Call) -> tuple[int, int]:
+    async def _read_upload_totals(self) -> tuple[int, int]:
         totals = self._tierer.scheduler.totals
         return totals.segments, totals.bytes
 
-    async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
+    async def _evict(self, call: Call, *, dry: bool) -> CommandResult:
         command = self._tierer.evict_command
-        return await (command.plan_evict() if request.dry else command.evict(call.send_progress))
+        return await (command.plan_evict() if dry else command.evict(call.send_progress))
 
-    async def _flush_metadata(self, request: m.FlushMetadata, _: Call) -> None:
+    async def _flush_metadata(self) -> None:
         if (error := await self._tierer.publisher.flush()) is not None:
             raise error
 
-    async def _verify_range(self, request: m.VerifyRange, _: Call) -> bool:
-        return await self._tierer.retention.verify_remote_range(request.part, request.start, request.stop)
+    def _on_partition_changed(self, view: PartitionView) -> None:
+        self._apply_change(view.id, lambda: self._tierer.partition_changed(view))
 
-    def _on_partition_changed(self, change: m.PartitionChanged) -> None:
-        self._apply_change(change.view.id, lambda: self._tierer.partition_changed(change.view))
-
-    def _on_topic_changed(self, change: m.TopicChanged) -> None:
-        self._apply_change(change.state.topic_id, lambda: self._tierer.topic_changed(change.state))
+    def _on_topic_changed(self, state: TopicState) -> None:
+        self._apply_change(state.topic_id, lambda: self._tierer.topic_changed(state))
 
     def _apply_change(self, subject: PartitionId | Uuid, apply: Callable[[], None]) -> None:
         """Apply a change. While the catalog's disk is full, retry the latest change to each partition or topic."""
@@ -209,38 +206,35 @@ class OwnModeHandlers:
 
 # --- The RPC handlers that mirror mode adds to those of own mode. Event loop only.
 def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> None:
-    async def report_source(request: m.ReportSource, _: Call) -> None:
-        tierer.source_changed(request.state)
-        if request.writes_report:
+    async def report_source(state: SourceState, *, writes_report: bool) -> None:
+        tierer.source_changed(state)
+        if writes_report:
             await tierer.reporter.write(is_thorough=True)
 
-    async def archive_metadata(request: m.ArchiveSourceMetadata, _: Call) -> CommandResult:
-        return await tierer.complete_copy(request.result, request.timeout_ms, required=request.required)
-
-    async def find_delete_retention(request: m.GetDeleteRetention, _: Call) -> int | None:
+    async def find_delete_retention(topic_id: Uuid, since_ms: int) -> int | None:
         history = tierer.context.delete_retention
-        find = partial(history.find_lowest_ms, request.topic_id, request.since_ms)
+        find = partial(history.find_lowest_ms, topic_id, since_ms)
         # During a bucket outage, all transfer threads may be waiting.
         return find() if history.is_loaded else await tierer.context.blocking(find)
 
-    async def find_source_id(request: m.GetSourceTopicId, _: Call) -> Uuid | None:
-        topic = await tierer.context.blocking(partial(tierer.context.delete_retention.find_topic, request.topic_id))
+    async def find_source_id(topic_id: Uuid) -> Uuid | None:
+        topic = await tierer.context.blocking(partial(tierer.context.delete_retention.find_topic, topic_id))
         return None if topic is None else topic.kafka_topic_id or NO_ID
 
     async def resume_uploads(part: PartitionId) -> None:
         tierer.scheduler.wake(part)
 
     process.rpc.register(
-        m.ReportSource.handled_by(report_source),
-        m.BeginCopy.handled_by(lambda request, _: tierer.kafka_metadata.begin_copy(request.timeout_ms)),
-        m.ArchiveSourceMetadata.handled_by(archive_metadata),
-        m.BindSourceCluster.handled_by(lambda request, _: tierer.bind_source_cluster(request.cluster_id)),
-        m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
-        m.GetDeleteRetention.handled_by(find_delete_retention),
-        m.GetSourceTopicId.handled_by(find_source_id),
-        m.GetKafkaTopic.handled_by(lambda request, _: read_kafka_topics(tierer.context.bucket, request.topic_id)),
-        m.GetUnverified.handled_by(lambda *_: tierer.notices.list_unverified()),
-        m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
+        m.report_source.handled_by(report_source),
+        m.begin_copy.handled_by(tierer.kafka_metadata.begin_copy),
+        m.archive_source_metadata.handled_by(tierer.complete_copy),
+        m.bind_source_cluster.handled_by(tierer.bind_source_cluster),
+        m.get_recovery_point.handled_by(tierer.reporter.find_recovery_point),
+        m.get_delete_retention.handled_by(find_delete_retention),
+        m.get_source_topic_id.handled_by(find_source_id),
+        m.get_kafka_topic.handled_by(lambda topic_id: read_kafka_topics(tierer.context.bucket, topic_id)),
+        m.get_unverified.handled_by(tierer.notices.list_unverified),
+        m.retire_topic.handled_by(tierer.retire_topic),
     )
     process.spawn(tierer.archive_metadata())
     process.spawn(tierer.archive_commits())

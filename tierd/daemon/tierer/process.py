@@ -1,7 +1,7 @@
 """The lifecycle of the tierer, the child process that accesses the bucket, in all modes. Event loop thread only.
 
-The process itself handles only Configure, Reconfigure, Ping and Stop. On Configure, it calls its mode's function from
-`modes`, which builds the components and registers their handlers. The process exits as soon as the broker's socket
+The process itself handles only `configure`, `reconfigure`, `ping` and `stop`. On `configure`, it calls the function of
+its mode, which builds the components and registers their handlers. The process exits as soon as the broker's socket
 closes. That is safe during an upload, because the catalog records the objects that the upload may have left behind.
 """
 
@@ -26,7 +26,7 @@ from tierd.config.units import show_ms
 from tierd.config.validation import Protection
 from tierd.daemon.tierer import messages as m
 from tierd.ipc.child_main import Fatal, run_child
-from tierd.ipc.rpc import Call, RpcPeer
+from tierd.ipc.rpc import RpcPeer
 from tierd.reader.catalog.catalog import Catalog
 from tierd.remote.format.segment.keyring import KeyRing
 from tierd.remote.stores.factory import Bucket, create_limits, open_store, update_limits
@@ -59,19 +59,19 @@ class TiererProcess:
         self.fatal = fatal
         self.stopping = False
         self.health_hooks: list[Callable[[m.Health], m.Health]] = []
-        """Each hook adds its component's fields to the reply to Ping."""
+        """Each hook adds its component's fields to the reply to `ping`."""
         self.reconfigure_hooks: list[Callable[[TiererOptions], None]] = []
         self.cleanup = AsyncExitStack()
-        """Unwound on Stop, after all background tasks have ended."""
+        """Unwound on `stop`, after all background tasks have ended."""
         self.tasks: list[asyncio.Task[None]] = []
-        """Background tasks, which are cancelled on Stop."""
+        """Background tasks, which are cancelled on `stop`."""
         self._mode = mode
-        self._reconfigured: m.Reconfigure | None = None
+        self._reconfigured: TiererOptions | None = None
         rpc.register(
-            m.Configure.handled_by(self._configure),
-            m.Reconfigure.handled_by(self._reconfigure),
-            m.Ping.handled_by(self._get_health),
-            m.Stop.handled_by(self._stop),
+            m.configure.handled_by(self._configure),
+            m.reconfigure.handled_by(self._reconfigure),
+            m.ping.handled_by(self._get_health),
+            m.stop.handled_by(self._stop),
         )
 
     async def open_resources(self, options: TiererOptions, ring: KeyRing, *, read_only: bool = False) -> Resources:
@@ -80,18 +80,18 @@ class TiererProcess:
         usage, calls = resources.usage, resources.store.calls
         OUTAGE_LOG_FILTER.is_outage = lambda: resources.outages.is_active
 
-        async def get_usage(request: m.GetUsage, _: Call) -> tuple[UsageRow, ...]:
-            rows = tuple(usage.since_start()) if request.since_start else await usage.rows(request.month)
-            return rows if request.by_topic else sum_by_operation(rows)
+        async def get_usage(month: str | None, *, since_start: bool, by_topic: bool) -> tuple[UsageRow, ...]:
+            rows = tuple(usage.since_start()) if since_start else await usage.rows(month)
+            return rows if by_topic else sum_by_operation(rows)
 
-        async def get_protection(request: m.ReadProtection, _: Call) -> Protection:
+        async def get_protection(*, includes_owner: bool, must_decide: bool) -> Protection:
             from tierd.tiering.snapshots.kafka_series import read_protection  # few starts need it
 
             read = partial(
                 read_protection,
                 resources.bucket,
-                includes_owner=request.includes_owner,
-                must_decide=request.must_decide,
+                includes_owner=includes_owner,
+                must_decide=must_decide,
             )
             return await resources.bucket.transfers.run(read)
 
@@ -104,16 +104,16 @@ class TiererProcess:
                 latencies=usage.meter.latencies.snapshot(),
             )
 
-        self.rpc.register(m.GetUsage.handled_by(get_usage))
-        self.rpc.register(m.ReadProtection.handled_by(get_protection))
-        self.rpc.register(m.GetBucketTime.handled_by(lambda *_: resources.bucket.independent_time_ms()))
+        self.rpc.register(m.get_usage.handled_by(get_usage))
+        self.rpc.register(m.read_protection.handled_by(get_protection))
+        self.rpc.register(m.get_bucket_time.handled_by(resources.bucket.independent_time_ms))
         self.health_hooks.append(add_health)
         self.reconfigure_hooks.append(lambda changed: update_limits(resources.limits, changed.remote))
         self.cleanup.push_async_callback(usage.close)
         return resources
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run *work* until Stop. If it raises an exception, the process exits."""
+        """Run *work* until `stop`. If it raises an exception, the process exits."""
         self.tasks.append(task := asyncio.create_task(work))
         task.add_done_callback(self.exit_if_failed)
 
@@ -121,23 +121,23 @@ class TiererProcess:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fatal(error)
 
-    async def _configure(self, request: m.Configure, call: Call) -> None:
-        await self._mode(self, request.options)
+    async def _configure(self, options: TiererOptions) -> None:
+        await self._mode(self, options)
         if self._reconfigured is not None:  # it has arrived before all hooks were registered
-            self._reconfigure(self._reconfigured, call)
+            self._reconfigure(self._reconfigured)
 
-    def _reconfigure(self, request: m.Reconfigure, _: Call) -> None:
-        self._reconfigured = request
+    def _reconfigure(self, options: TiererOptions) -> None:
+        self._reconfigured = options
         for hook in self.reconfigure_hooks:
-            hook(request.options)
+            hook(options)
 
-    def _get_health(self, request: m.Ping, _: Call) -> m.Health:
+    def _get_health(self) -> m.Health:
         health = m.Health()
         for hook in self.health_hooks:
             health = hook(health)
         return health
 
-    async def _stop(self, request: m.Stop, _: Call) -> None:
+    async def _stop(self) -> None:
         self.stopping = True
         self.rpc.stop_serving()
         for task in self.tasks:

@@ -5,12 +5,14 @@ from dataclasses import replace
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_changes import RevisedConfig
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import LocalStateCache, TiererClient
-from tierd.remote.format.views import ArchivedTopic, RemoteStatus
+from tierd.remote.format.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus, TopicOrigin
 from tierd.storage.view import FollowedPartition
 from tierd.tiering.interface.options import UNCLAIMED, LocalTier, OpenReport, OpenRequest
 from tierd.tiering.interface.repairs import Repair
+from tierd.watch.model.replicas import EndOffsets
 from tierd.watch.partition_updates import with_ends
 
 
@@ -38,14 +40,14 @@ class OwnSession:
         )
         client.claim = UNCLAIMED
         client.rpc.register(
-            m.EvictLocal.handled_by(lambda evict, _: local.evict(evict.part, evict.local_start)),
-            m.MoveLogStart.handled_by(lambda move, _: local.move_log_start(move.part, move.log_start)),
-            m.RollSegments.handled_by(lambda roll, _: local.roll_segments(roll.parts)),
-            m.RemoteChanged.handled_by(self._on_remote_changed),
-            m.ClaimChanged.handled_by(self._on_claim_changed),
-            m.TopicIsNewer.handled_by(self._on_topic_is_newer),
-            m.RepairsApplied.handled_by(lambda applied: on_late_repairs(applied.repairs)),
-            m.TombstoneWritten.handled_by(self._on_tombstone_written),
+            m.evict_local.handled_by(local.evict),
+            m.move_log_start.handled_by(local.move_log_start),
+            m.roll_segments.handled_by(local.roll_segments),
+            m.remote_changed.handled_by(self._on_remote_changed),
+            m.claim_changed.handled_by(self._on_claim_changed),
+            m.topic_is_newer.handled_by(self._on_topic_is_newer),
+            m.repairs_applied.handled_by(on_late_repairs),
+            m.tombstone_written.handled_by(self._on_tombstone_written),
         )
 
     async def open(self) -> OpenReport:
@@ -53,7 +55,7 @@ class OwnSession:
         client, old_claim, old_remotes = self._client, self._client.claim, self._client.remotes
         views, topics = self._state.snapshot()
         request = replace(self._request, views=views, topics=topics, claimed=old_claim if self._is_restart else None)
-        report = await client.rpc.call(m.Open(request), on_reply=self._apply_report)
+        report = await client.rpc.call(m.open_bucket(request), on_reply=self._apply_report)
         client.running.set()
         self._state.flush()
         if self._is_restart:
@@ -76,22 +78,22 @@ class OwnSession:
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         return await self._client.query_upload_status()
 
-    def _on_remote_changed(self, change: m.RemoteChanged) -> None:
-        self._client.remotes[change.remote.id] = change.remote
-        self._local.remote_changed(change.remote)
+    def _on_remote_changed(self, remote: RemotePartition) -> None:
+        self._client.remotes[remote.id] = remote
+        self._local.remote_changed(remote)
 
-    def _on_claim_changed(self, change: m.ClaimChanged) -> None:
-        self._client.claim = change.claim
+    def _on_claim_changed(self, claim: Claim) -> None:
+        self._client.claim = claim
         if self._client.ready:  # otherwise `open` reports the claim
-            self._local.claim_changed(change.claim)
+            self._local.claim_changed(claim)
 
-    def _on_topic_is_newer(self, change: m.TopicIsNewer) -> None:
-        self._state.record_newer_config(change.topic_id, change.settings, change.origin)
-        self._local.topic_is_newer(change.topic_id, change.settings, change.origin)
+    def _on_topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None) -> None:
+        self._state.record_newer_config(topic_id, settings, origin)
+        self._local.topic_is_newer(topic_id, settings, origin)
 
-    def _on_tombstone_written(self, change: m.TombstoneWritten) -> None:
-        self._state.forget_topic(change.topic_id)
-        self._local.tombstone_written(change.topic_id)
+    def _on_tombstone_written(self, topic_id: Uuid) -> None:
+        self._state.forget_topic(topic_id)
+        self._local.tombstone_written(topic_id)
 
 
 # --- Passes the topics found in the bucket to the broker, which serves them read-only (archive mode). Event loop only.
@@ -132,11 +134,11 @@ class ArchiveSession:
     def __init__(self, client: TiererClient, sink: TopicSink) -> None:
         self._client = client
         self._mirror = TopicMirror(client, sink)
-        client.subscribe(m.PollTopics(), self._mirror.apply, "the bucket")
+        client.subscribe(m.poll_topics(), self._mirror.apply, "the bucket")
 
     async def open(self) -> None:
         """Open the tierer in archive mode, and return once the broker serves exactly the topics in the bucket."""
-        topics = await self._client.rpc.call(m.OpenArchive())
+        topics = await self._client.rpc.call(m.open_archive())
         self._client.running.set()
         removed = self._mirror.topics.keys() - {topic.topic_id for topic in topics}
         self._mirror.apply(m.TopicChanges(topics, tuple(removed), None))
@@ -176,16 +178,16 @@ class WatchSession:
         """Replicas that a previous tierer reported and the current one has not reported yet."""
         self._tailed: tuple[PartitionId, ...] = ()
         sink.tails.on_change = self._set_tailed
-        client.rpc.register(m.EndOffsetsChanged.handled_by(self._apply_end_offsets))
-        client.subscribe(m.PollTopics(), self._apply_topics, "the bucket")
-        client.subscribe(m.PollReplicas(), self._apply_replicas, "Kafka's log directories")
+        client.rpc.register(m.end_offsets_changed.handled_by(self._apply_end_offsets))
+        client.subscribe(m.poll_topics(), self._apply_topics, "the bucket")
+        client.subscribe(m.poll_replicas(), self._apply_replicas, "Kafka's log directories")
 
     async def open(self) -> None:
         """Open the tierer in watch mode.
 
         Return without waiting for the first scan. After a restart, the topics known so far remain available.
         """
-        await self._client.rpc.call(m.OpenWatch())
+        await self._client.rpc.call(m.open_watch())
         self._client.running.set()
         self._client.stale_reason = None
         self._unconfirmed = set(self._replicas)
@@ -212,13 +214,13 @@ class WatchSession:
         self._replicas.update((replica.id, replica) for replica in changes.changed)
         self._sink.follow(changes.changed, removed)
 
-    def _apply_end_offsets(self, change: m.EndOffsetsChanged) -> None:
+    def _apply_end_offsets(self, ends: dict[PartitionId, EndOffsets]) -> None:
         known = self._replicas  # an unknown replica is reported shortly, with its end offsets
-        updated = {part: with_ends(known[part], ends) for part, ends in change.ends.items() if part in known}
+        updated = {part: with_ends(known[part], new) for part, new in ends.items() if part in known}
         known.update(updated)
         self._sink.follow(updated.values(), ())
 
     def _set_tailed(self, parts: tuple[PartitionId, ...]) -> None:
         self._tailed = parts
         if self._client.ready:
-            self._client.rpc.notify(m.SetTailedPartitions(parts))
+            self._client.rpc.notify(m.set_tailed_partitions(parts))

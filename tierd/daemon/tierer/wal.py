@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.ipc.rpc import Notification, Request, RpcPeer
+from tierd.ipc.rpc import Notice, Procedure, Request, RpcPeer
 from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, PartitionUpdate
 
 if TYPE_CHECKING:
@@ -15,40 +15,30 @@ if TYPE_CHECKING:
     from tierd.tiering.wal.writer import WalWriter
 
 
-@dataclass(frozen=True)
-class OpenWal(Request[dict[PartitionId, LoggedEnd]]):
-    pass
+@Procedure
+def open_wal() -> dict[PartitionId, LoggedEnd]: ...
 
 
-@dataclass(frozen=True)
-class StageUpdates(Notification):
+@Notice
+def stage_updates(transfer_id: int, updates: tuple[PartitionUpdate, ...], /) -> None:
     """Some of the partitions of a cut. One message with thousands of them would hold both event loops."""
 
-    transfer_id: int
-    updates: tuple[PartitionUpdate, ...]
+
+@Procedure
+def write_cut(cut: Cut, transfer_id: int, staged_count: int, /) -> CutResult:
+    """*cut* comes without its partitions, which are staged."""
 
 
-@dataclass(frozen=True)
-class WriteCut(Request[CutResult]):
-    cut: Cut
-    """Without its partitions, which are staged."""
-    transfer_id: int
-    staged_count: int
+@Procedure
+def select_uploading(parts: tuple[PartitionId, ...], /) -> tuple[PartitionId, ...]: ...
 
 
-@dataclass(frozen=True)
-class SelectUploading(Request[tuple[PartitionId, ...]]):
-    parts: tuple[PartitionId, ...]
+@Notice
+def request_logging(parts: tuple[PartitionId, ...], /) -> None: ...
 
 
-@dataclass(frozen=True)
-class LogAgain(Notification):
-    parts: tuple[PartitionId, ...]
-
-
-@dataclass(frozen=True)
-class SetWalBarrier(Request[int]):
-    pass
+@Procedure
+def set_wal_barrier() -> int: ...
 
 
 class _Tierer(Protocol):
@@ -72,23 +62,23 @@ class WalClient:
         self._tierer = tierer
         self._transfer_ids = count(1)
         tierer.rpc.register(
-            LogAgain.handled_by(lambda message: log_again(message.parts)),
-            SetWalBarrier.handled_by(lambda request, _: set_barrier()),
+            request_logging.handled_by(log_again),
+            set_wal_barrier.handled_by(set_barrier),
         )
 
     async def open(self) -> dict[PartitionId, LoggedEnd]:
-        return await self._tierer.call(OpenWal())
+        return await self._tierer.call(open_wal())
 
     async def write(self, cut: Cut, partitions: AsyncIterable[Sequence[PartitionUpdate]]) -> CutResult:
         transfer_id, staged_count = next(self._transfer_ids), 0
         async for updates in partitions:
             staged_count += len(updates)
             if self._tierer.ready:
-                self._tierer.rpc.notify(StageUpdates(transfer_id, tuple(updates)))
-        return await self._tierer.call(WriteCut(cut, transfer_id, staged_count))
+                self._tierer.rpc.notify(stage_updates(transfer_id, tuple(updates)))
+        return await self._tierer.call(write_cut(cut, transfer_id, staged_count))
 
     async def select_uploading(self, parts: tuple[PartitionId, ...]) -> tuple[PartitionId, ...]:
-        return await self._tierer.call(SelectUploading(parts))
+        return await self._tierer.call(select_uploading(parts))
 
 
 @dataclass(frozen=True)
@@ -96,10 +86,10 @@ class _CutterProxy:
     rpc: RpcPeer
 
     def log_again(self, parts: tuple[PartitionId, ...]) -> None:
-        self.rpc.notify(LogAgain(parts))
+        self.rpc.notify(request_logging(parts))
 
     async def set_barrier(self) -> int:
-        return await self.rpc.call(SetWalBarrier())
+        return await self.rpc.call(set_wal_barrier())
 
 
 class _CutAssembler:
@@ -109,26 +99,26 @@ class _CutAssembler:
         self._transfer_id = 0
         self._updates: list[PartitionUpdate] = []
 
-    def stage(self, message: StageUpdates) -> None:
-        if message.transfer_id != self._transfer_id:
-            self._transfer_id, self._updates = message.transfer_id, []
-        self._updates += message.updates
+    def stage(self, transfer_id: int, updates: tuple[PartitionUpdate, ...]) -> None:
+        if transfer_id != self._transfer_id:
+            self._transfer_id, self._updates = transfer_id, []
+        self._updates += updates
 
-    def assemble(self, request: WriteCut) -> Cut:
+    def assemble(self, cut: Cut, transfer_id: int, staged_count: int) -> Cut:
         """Raise TierdError if updates are missing, so that no cut is written with only some of its partitions."""
         updates: list[PartitionUpdate] = []
-        if request.transfer_id == self._transfer_id:
+        if transfer_id == self._transfer_id:
             updates, self._updates = self._updates, []
-        if len(updates) != request.staged_count:
+        if len(updates) != staged_count:
             raise TierdError("the tierer has restarted while the WAL object was being written")
-        return replace(request.cut, partitions=tuple(updates))
+        return replace(cut, partitions=tuple(updates))
 
 
 def register_wal_handlers(rpc: RpcPeer, writer: WalWriter, scheduler: UploadScheduler) -> None:
     assembler = _CutAssembler()
     rpc.register(
-        OpenWal.handled_by(lambda request, _: writer.open(_CutterProxy(rpc))),
-        StageUpdates.handled_by(assembler.stage),
-        WriteCut.handled_by(lambda request, _: writer.write(assembler.assemble(request))),
-        SelectUploading.handled_by(lambda request, _: tuple(filter(scheduler.is_progressing, request.parts))),
+        open_wal.handled_by(lambda: writer.open(_CutterProxy(rpc))),
+        stage_updates.handled_by(assembler.stage),
+        write_cut.handled_by(lambda *arguments: writer.write(assembler.assemble(*arguments))),
+        select_uploading.handled_by(lambda parts: tuple(filter(scheduler.is_progressing, parts))),
     )

@@ -74,7 +74,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     poller.on_erased = eraser.observe
     process.spawn(eraser.run())
     process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
-    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms)))
+    process.rpc.register(m.plan_erasure.handled_by(lambda target, before_ms, local: eraser.plan(target, before_ms)))
     register_erase_handlers(process, eraser)
 
 
@@ -113,25 +113,25 @@ class WatchModeHandlers:
     def register(self) -> None:
         self._process.health_hooks.append(self._add_health)
         self._process.rpc.register(
-            m.OpenWatch.handled_by(self._open),
-            m.PollReplicas.handled_by(self._poll_replicas),
-            m.GetExcludedTopics.handled_by(lambda *_: self._tierer.exclusions.refresh()),
-            m.GetOwnReport.handled_by(self._get_own_report),
-            m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
-            m.Copy.handled_by(self._copy),
-            m.PlanCopy.handled_by(self._plan_copy),
-            m.VouchForPins.handled_by(lambda it, _: vouch_for_pins(self._pipeline, it.topic, is_dry_run=it.dry)),
-            m.PreviewRetention.handled_by(self._preview_retention),
+            m.open_watch.handled_by(self._open),
+            m.poll_replicas.handled_by(self._poll_replicas),
+            m.get_excluded_topics.handled_by(self._tierer.exclusions.refresh),
+            m.get_own_report.handled_by(self._get_own_report),
+            m.set_tailed_partitions.handled_by(self._tierer.set_tailed),
+            m.copy.handled_with_call(self._copy),
+            m.plan_copy.handled_by(self._plan_copy),
+            m.vouch_for_pins.handled_by(lambda topic, *, dry: vouch_for_pins(self._pipeline, topic, is_dry_run=dry)),
+            m.preview_retention.handled_by(self._preview_retention),
         )
 
-    async def _open(self, request: m.OpenWatch, _: Call) -> None:
+    async def _open(self) -> None:
         """Start the watch pipeline and open the bucket.
 
         Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime.
         """
         process, tierer = self._process, self._tierer
         process.spawn(tierer.run_pipeline())
-        process.spawn(tierer.poll_tailed(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
+        process.spawn(tierer.poll_tailed(lambda ends: process.rpc.notify(m.end_offsets_changed(dict(ends)))))
         process.tasks.append(opening := asyncio.create_task(self._open_bucket()))
         await asyncio.wait({opening}, timeout=tierer.context.options.startup_timeout_ms / 1000)
         if opening.done():
@@ -184,24 +184,24 @@ class WatchModeHandlers:
                 await self._poller.rescan()
                 await tierer.notices.tick()
 
-    async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
+    async def _poll_replicas(self) -> m.ReplicaChanges:
         return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
 
-    async def _get_own_report(self, request: m.GetOwnReport, _: Call) -> m.Fleet:
+    async def _get_own_report(self) -> m.Fleet:
         await self._tierer.unacquired.refresh()
         report, views = self._tierer.reporter.build_report(), self._tierer.context.views
         return m.Fleet((report,), {str(view.name): report.node for _, view in views.items()})
 
-    async def _preview_retention(self, request: m.PreviewRetention, _: Call) -> m.RetentionPreviews:
-        previews = await preview_cluster(self._tierer, self._poller.topics, request.within_ms, request.topic)
+    async def _preview_retention(self, within_ms: int, topic: str | None) -> m.RetentionPreviews:
+        previews = await preview_cluster(self._tierer, self._poller.topics, within_ms, topic)
         return m.RetentionPreviews(self._tierer.retention.blocking_reason(), previews)
 
-    async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
-        return await WatchCopy(self._tierer).plan(roll=request.roll)
+    async def _plan_copy(self, *, roll: bool) -> CommandResult:
+        return await WatchCopy(self._tierer).plan(roll=roll)
 
-    async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
+    async def _copy(self, call: Call, *, wait: bool, timeout_ms: int | None, roll: bool) -> CommandResult:
         result = await WatchCopy(self._tierer).run(
-            wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
+            wait=wait, roll=roll, timeout_ms=timeout_ms, report=call.send_progress
         )
         if result.outcome is CommandOutcome.DONE:
             await self._rescan_if_rearranged()

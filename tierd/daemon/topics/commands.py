@@ -95,7 +95,7 @@ class TopicCommands:
             return None
         try:
             async with asyncio.timeout(_BUCKET_TIMEOUT_S):
-                return await self._tierer.call_while_responsive(m.GetKafkaTopic(topic_id))
+                return await self._tierer.call_while_responsive(m.get_kafka_topic(topic_id))
         except (TierdError, TimeoutError) as error:
             notes.append(explain_unread_settings(error))
             return None
@@ -286,7 +286,7 @@ async def find_impact(
             previews = [preview_change(log, (), now_ms=now_ms, delete_all=delete_all) for log in logs]
         else:
             try:
-                previews = await tierer.call_while_responsive(m.PreviewChange(tuple(logs), delete_all))
+                previews = await tierer.call_while_responsive(m.preview_change(tuple(logs), delete_all=delete_all))
             except TierdError as error:
                 impact.unknown.append(str(error))
                 break
@@ -300,4 +300,4 @@ async def query_policies(tierer: TiererClient | None, mode: str) -> Policies:
     """All policies are unknown while the tierer does not respond."""
     if tierer is None or not describe_mode(mode).has_source:
         return {}
-    return await tierer.query(m.GetSourcePolicies()) or {}
+    return await tierer.query(m.get_source_policies()) or {}

@@ -12,7 +12,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_names import matches_any
 from tierd.ipc.child_process import ChildProcess
-from tierd.ipc.rpc import Request
+from tierd.ipc.rpc import Procedure
 from tierd.query.index_report import IndexReport
 from tierd.remote.format.failures import Operation
 from tierd.tiering.context.tierer_context import TiererContext
@@ -103,7 +103,9 @@ class ScheduledIndexer:
         if self._child.exited.is_set():
             await self._child.reap()
             await self._child.start()
-        result = await self._child.rpc.call(IndexTopic(self._context.options.remote, f"{name}.{topic_id}", partitions))
+        result = await self._child.rpc.call(
+            extend_index(self._context.options.remote, f"{name}.{topic_id}", partitions)
+        )
         for partition, start, stop in result.damaged:
             if self._context.ownership.owns(part := PartitionId(topic_id, partition)):
                 self._recheck_range(part, start, stop)
@@ -122,9 +124,6 @@ class IndexResult:
     """The partition, start and stop of each range whose objects were missing or corrupt."""
 
 
-@dataclass(frozen=True)
-class IndexTopic(Request[IndexResult]):
-    remote: RemoteSettings
-    topic: str
-    """The name, a dot and the id."""
-    partitions: tuple[int, ...]
+@Procedure
+def extend_index(remote: RemoteSettings, topic: str, partitions: tuple[int, ...], /) -> IndexResult:
+    """Extend the key index. *topic* is the name, a dot and the id."""

@@ -2,6 +2,7 @@
 
 import errno
 import logging
+import os
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,6 +15,7 @@ from tierd.base.files import Disk, FsyncErrors, fsync_each
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file
+from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 
@@ -165,7 +167,7 @@ class FlushState:
 
     def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
         """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
-        None if it is already durable. See `Log.memory_below`."""
+        None if it is already durable. See `LogDurability.memory_below`."""
         base = segments[segments.find(offset)].base
         if base <= max(self.sealed, self._snapshot_base, segments.first.base):
             return None
@@ -213,6 +215,188 @@ class FlushState:
             self._parent = None
 
 
+class LogDurability:
+    """Makes the appends of one log durable, by a flush or through the commit journal. Event loop thread only.
+
+    Only this class changes `Log.durable_end`. If the topic exposes only durable records, it also advances the high
+    watermark and the last stable offset.
+    """
+
+    __slots__ = ("_log", "_mark", "_segments", "state")
+
+    def __init__(self, target: Log, segments: SegmentList, recovery_point: int) -> None:
+        self._log = target
+        self._segments = segments
+        # If the flushed offset came from a flush of the then active segment, only that segment's batches are known to
+        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
+        before = max(recovery_point - 1, 0)
+        sealed = min(segments[segments.find(before)].base, before)
+        self.state = FlushState(recovery_point, sealed, target._context.clock.monotonic_ms(), target.directory.parent)
+        self._mark: LogEnd | None = None
+        """Where `durable_end` is in the files, if that is known."""
+
+    @property
+    def sealed(self) -> int:
+        """The offset below which closed segments are durable with their indexes and snapshots."""
+        return self.state.sealed
+
+    def unflushed(self, *, active: bool = False, rechecks_file: bool = True) -> FlushJob | None:
+        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
+
+        It is called shortly after appends, so it checks that they have reached the file, and has the next append check
+        again. Only the appends between these two checks can be acknowledged into a removed file.
+
+        Without *rechecks_file*, the check is skipped if nothing was appended since the last one. Use that only if the
+        file is read afterwards.
+        """
+        target = self._log
+        if rechecks_file or target.integrity.is_active_checked:
+            target.integrity.check_active_file()
+        target.integrity.is_active_checked = False
+        if target.failed is not None:
+            return None
+        job = self.state.job(self._segments, target._context.disk, active_to=target.log_end if active else None)
+        if job is not None and job.upto == target.log_end:
+            job.end = self.mark_end()
+        elif job is not None and job.upto == job.sealed:
+            job.end = LogEnd(job.upto, job.sealed, 0, None)
+        if job is not None and job.sealed > self.state.sealed:
+            job.also = target._txn_inventory.update(self._segments.closed)
+        return job
+
+    def flush_due(self, now_monotonic_ms: int) -> bool:
+        """Return whether the topic's flush settings call for a commit now."""
+        target = self._log
+        behind = target.log_end - target.durable_end if target._has_own_files else 0
+        return flush_due(target.settings, behind, now_monotonic_ms - self.state.flushed_ms)
+
+    def flushed(self, job: FlushJob) -> None:
+        """Advance the flushed offset after *job* has run, or reject further appends if it failed."""
+        if job.directory != self._log.directory:
+            return  # the log moved to another data directory, which made all of it durable
+        if job.put_off or not (job.failed or self.state.is_current(job)):
+            return
+        if job.failed:
+            self._log.failed = "fsync failed, so the state of the log on disk is unknown"
+            return
+        self.state.done(job, self._log._context.clock.monotonic_ms())
+        if job.end is not None:
+            self._advance_durable_end(job.end)
+
+    def prepare_close(self) -> FlushJob | None:
+        """Trim the active segment and write a final snapshot. Run the returned job, then call `flushed`."""
+        target = self._log
+        target.integrity.check_active_file()
+        active = self._segments.active
+        if target.failed is not None or active.builder is None:
+            return None
+        active.seal(target._context.disk)
+        if target.log_end > self._segments.first.base and target.log_end not in target._snapshots:
+            target._snapshots.write(target.log_end, target._producers)
+        has_changed = target._snapshots.has_written  # an append or a recovery has led to a new snapshot by now
+        job = self.state.job(self._segments, target._context.disk, active_to=target.log_end, closing=has_changed)
+        save_inventory = target._txn_inventory.update(self._segments, anew=True)
+        if job is not None:
+            job.end, job.also = self.mark_end(), save_inventory
+        elif save_inventory is not None:
+            save_inventory()
+        return job
+
+    def memory_below(self, offset: int) -> Callable[[], None] | None:
+        """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
+        None if it is already durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
+        return self.state.memory_below(self._segments, self._log._context.disk, offset)
+
+    def flush_snapshot_for(self, offset: int) -> None:
+        """Run the function of `memory_below` in this thread."""
+        flush_snapshot = self.memory_below(offset)
+        if flush_snapshot is not None:
+            flush_snapshot()
+
+    def mark_end(self) -> LogEnd:
+        active = self._segments.active
+        return LogEnd(self._log.log_end, active.base, active.size_bytes, self._log._stable)
+
+    def copy_pending(self, pieces: list[bytes], max_bytes: int) -> int | None:
+        """Add journal entries for the batches from `durable_end` on to *pieces*, and return their size.
+
+        Return None if the log must be flushed instead, for example because they would exceed *max_bytes*.
+        """
+        target = self._log
+        mark, segments = self._mark, self._segments
+        if mark is None or target.failed is not None:
+            return None
+        first = len(segments) - 1 if mark.base == segments.active.base else segments.find(mark.base)
+        if segments[first].base != mark.base:
+            return None
+        added: list[bytes] = []
+        position, total_bytes = mark.position, 0
+        for at, segment in enumerate(segments.since(first), first):
+            if (size_bytes := segment.size_bytes - position) > 0:
+                total_bytes += ENTRY_HEADER_BYTES + size_bytes
+                if total_bytes > max_bytes or (batches := _read_back(segment, position, size_bytes)) is None:
+                    return None
+                place = segment.base, segments.next_base(at) or target.log_end, position, size_bytes
+                added += encode_entry_header(target.topic_id.raw, target.name.partition, *place), batches
+            position = 0
+        if not added and target.durable_end < target.log_end:
+            return None  # Lost offsets were skipped, which only the name of the new segment records.
+        pieces += added
+        return total_bytes
+
+    def journaled(self, end: LogEnd) -> None:
+        """Record that the commit journal has the batches up to *end*."""
+        self.state.flushed_ms = self._log._context.clock.monotonic_ms()
+        self._advance_durable_end(end)
+
+    def _advance_durable_end(self, end: LogEnd) -> None:
+        target = self._log
+        if end.offset >= target.durable_end:
+            target.durable_end, self._mark = end.offset, end
+        if target._wait_for_flush and not target.waits_for_bucket:
+            if end.offset > target.high_watermark:
+                target.high_watermark = end.offset
+                if end.base == (active := self._segments.active).base:
+                    active.hint(end.offset, end.position)  # where reads stop
+            if end.stable is not None and end.stable > target.last_stable:
+                target.last_stable = end.stable
+
+    def restart(self, offset: int) -> None:
+        """Record that the log was reset to one durable, empty segment at *offset*."""
+        self.state.restart(offset)
+        self.reset_durable_end()
+
+    def rewind(self, offset: int) -> None:
+        """Record that the log now ends with a new segment at *offset*."""
+        self.state.rewind(offset)
+        self.reset_durable_end()
+
+    def rehome(self) -> None:
+        """Record that the log has moved to a directory where all of it is durable."""
+        self.state.rehome(self._log.log_end, self._segments.active.base)
+        self.reset_durable_end()
+
+    def reset_durable_end(self) -> None:
+        """Forget what was journaled, because the flushed offset has been set anew."""
+        self._log.durable_end = self.state.point
+        self._mark = self.mark_end() if self._log.durable_end == self._log.log_end else None
+
+
+def _read_back(segment: Segment, position: int, size_bytes: int) -> bytes | None:
+    """Return recent appends, which are in the page cache, or None if the file does not have them."""
+    try:
+        fd = segment.handle.acquire()
+    except OSError:
+        return None
+    try:
+        batches = os.pread(fd, size_bytes, position)
+    except OSError:
+        return None
+    finally:
+        segment.handle.release()
+    return batches if len(batches) == size_bytes else None
+
+
 def flush_due(settings: TopicSettings, behind: int, quiet_ms: int) -> bool:
     """Return whether *behind* unflushed records need a flush, *quiet_ms* after the previous one."""
     if not behind:
@@ -234,12 +418,12 @@ def _files(segment: Segment, end: int) -> list[Path]:
 
 def flush_to_ends(logs: Iterable[Log]) -> None:
     """Flush *logs* up to their ends, at startup. Raises DiskFull, OSError."""
-    jobs = {one: job for one in logs if (job := one.unflushed(active=True)) is not None}
+    jobs = {one: job for one in logs if (job := one.durability.unflushed(active=True)) is not None}
     with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
         for partition_log, running in [(one, threads.submit(job.run)) for one, job in jobs.items()]:
             if (error := running.exception()) is not None:
                 raise error.__cause__ or error
-            partition_log.flushed(jobs[partition_log])
+            partition_log.durability.flushed(jobs[partition_log])
 
 
 def flush_all(logs: Iterable[Log]) -> bool:
@@ -248,7 +432,7 @@ def flush_all(logs: Iterable[Log]) -> bool:
     jobs: list[tuple[Log, FlushJob]] = []
     for partition_log in logs:
         try:
-            job = partition_log.prepare_close()
+            job = partition_log.durability.prepare_close()
         except (TierdError, OSError) as error:
             log.error("cannot close the log cleanly: %s", error, extra={"partition": str(partition_log.name)})
             all_durable = False
@@ -259,7 +443,7 @@ def flush_all(logs: Iterable[Log]) -> bool:
     with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
         all_durable = all(list(threads.map(_run, [job for _, job in jobs]))) and all_durable
     for partition_log, job in jobs:
-        partition_log.flushed(job)
+        partition_log.durability.flushed(job)
     return all_durable
 
 

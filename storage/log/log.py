@@ -1,4 +1,4 @@
-"""The local log of one partition: append, read, roll, flush and removal of old segments.
+"""The local log of one partition: its offsets, append, read, roll and removal of old segments.
 
 Invariant: log_start <= local_start <= last_stable <= high_watermark <= log_end. `local_start` is above `log_start` when
 older segments exist only in the bucket. The high watermark lags if the topic exposes only records that are durable, or
@@ -6,50 +6,37 @@ confirmed to be in the bucket.
 """
 
 import logging
-import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import ClassVar
 
-from tierd.base.errors import CorruptFile, DiskFull, TierdError
+from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, StorageFailed, TransactionRefused
+from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, TransactionRefused
 from tierd.storage.format.batch import ControlType, assign_offset_and_epoch, encode_control_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, BatchHeader, parse_header
 from tierd.storage.format.batch_walk import IndexedRun
-from tierd.storage.format.indexes import MAX_RELATIVE
-from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
 from tierd.storage.format.metadata_files import EpochEntry
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.log.batch_validation import RecordValidator, check_batch, validate_records
-from tierd.storage.log.flush import FlushJob, FlushState, LogEnd, flush_due
+from tierd.storage.log.flush import LogDurability
 from tierd.storage.log.log_compaction import LogCompaction
-from tierd.storage.log.remote_seed import (
-    SeedFiles,
-    load_seed,
-    quarantine_from,
-    quarantine_segments,
-    replay_from_seed,
-    reset_to_empty_segment,
-)
+from tierd.storage.log.log_integrity import LogIntegrity
+from tierd.storage.log.remote_seed import SeedFiles, reset_log
 from tierd.storage.log.roll import AppendResult, apply_timestamp_type, must_roll, roll_segments, write_batch
 from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
-from tierd.storage.recovery.gap_markers import write_lost_markers
 from tierd.storage.recovery.lazy_validation import validate_closed_segment
-from tierd.storage.recovery.leftover_files import describe_active_change, plan_size_check, reload_segment
 from tierd.storage.recovery.log_loader import LoadedLog
-from tierd.storage.recovery.segment_recovery import Truncation
 from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
+from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.state.quarantine import LogContext
@@ -76,7 +63,8 @@ class Log:
     """The local log of one partition: its segments, offsets, producer state and leader epochs.
 
     Use it only on the event loop; the jobs that it returns for other threads do not touch its state. Assigning
-    `settings` takes effect immediately.
+    `settings` takes effect immediately. Its parts `durability`, `integrity` and `compaction` flush, check and
+    compact its files.
     """
 
     _has_own_files: ClassVar[bool] = True
@@ -88,11 +76,8 @@ class Log:
         "__weakref__",
         "_begun",
         "_context",
-        "_durable_mark",
         "_epoch_cache",
-        "_flush_state",
         "_gaps",
-        "_is_file_checked",
         "_is_inventory_stale",
         "_outcomes",
         "_producers",
@@ -108,12 +93,13 @@ class Log:
         "commits",
         "compaction",
         "confirmed_end",
-        "cuts",
         "directory",
+        "durability",
         "durable_end",
         "failed",
         "forgetful",
         "high_watermark",
+        "integrity",
         "last_stable",
         "leader_epoch",
         "loaded_end",
@@ -121,7 +107,6 @@ class Log:
         "log_end",
         "log_start",
         "name",
-        "on_loss",
         "read_only",
         "start_known",
         "topic_id",
@@ -138,39 +123,40 @@ class Log:
         self.topic_id = topic_id
         self.directory = directory
         self._apply_settings(settings)
-        self.confirmed_end = 0
-        """A successor is known to find the offsets below this in the bucket. It advances only on request."""
-        self.uncut_start: int | None = None
-        """Records from this offset on may have a COMMIT marker that no cut of the write-ahead log has passed."""
         self._segments = loaded.segments
         self._producers = loaded.producers
         self._epoch_cache = loaded.lineage
         self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
-        # If the flushed offset came from a flush of the then active segment, only that segment's batches are known to
-        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
-        before = max(loaded.recovery_point - 1, 0)
-        sealed = min(self._segments[self._segments.find(before)].base, before)
-        now_ms = context.clock.monotonic_ms()
-        self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
-        self.durable_end = loaded.recovery_point
-        """The offset below which all batches are flushed or in the commit journal."""
-        self._durable_mark: LogEnd | None = None
-        """Where `durable_end` is in the files, if that is known."""
+        self.durability = LogDurability(self, self._segments, loaded.recovery_point)
         gap_file = context.set_aside.gap_file(name, topic_id, directory)
         self._gaps = GapTracker(gap_file, loaded.log_start, loaded.log_end)
-        if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
-            self._gaps.cancel_reserved()
-        self._find_forgotten_gaps()
+        self.integrity = LogIntegrity(self, self._segments, self._gaps, loaded.cuts)
         self._outcomes: FetchedOutcomes | None = None
-        self.cuts: list[Truncation] = loaded.cuts
-        """The truncations made by recovery and repairs since startup."""
-        self.on_loss: Callable[[], None] | None = None
-        """Called when a gap is found after startup, so that the owner calls `judge_gaps`."""
         self.forgetful = loaded.forgetful
-        """Whether the producer state or leader epochs below `local_start` are missing; `recall` restores them."""
+        """Whether the producer state or leader epochs below `local_start` are missing; see `restore_from_seed`."""
         latest = self._epoch_cache.latest
         self.leader_epoch = _NO_EPOCH if latest is None else latest
+        self._load_offsets(loaded)
+        self._where = str(name)
+        self._snapshots = loaded.snapshots
+        self._txn_inventory = loaded.listed
+        self.compaction = LogCompaction(self, self._segments, self._snapshots, context, lambda: self._producers)
+        self.failed: str | None = None
+        """Why appends are rejected after a write or flush with an unknown outcome."""
+        self.read_only: str | None = None
+        """Why the log is read-only, or None if it is writable."""
+        self._begun = False
+        self._is_inventory_stale = loaded.is_inventory_stale
+        self.integrity.validate_now(loaded.suspects)
+
+    def _load_offsets(self, loaded: LoadedLog) -> None:
+        self.confirmed_end = 0
+        """A successor is known to find the offsets below this in the bucket. It advances only on request."""
+        self.uncut_start: int | None = None
+        """Records from this offset on may have a COMMIT marker that no cut of the write-ahead log has passed."""
+        self.durable_end = loaded.recovery_point
+        """The offset below which all batches are flushed or in the commit journal."""
         self.log_start = loaded.log_start
         self.start_known = loaded.start_known
         """False if the checkpoint entry was lost and the bucket has not been consulted yet. Meanwhile the offset is
@@ -184,28 +170,8 @@ class Log:
         is_flushed = self.recovery_point >= self.log_end  # otherwise a marker may not be durable, and a flush is due
         self.last_stable = self._stable if is_flushed else self.local_start
         if is_flushed:
-            self._reset_durable_end()
+            self.durability.reset_durable_end()
         self._update_visible_offsets()
-        self._where = str(name)
-        self._snapshots = loaded.snapshots
-        self._txn_inventory = loaded.listed
-        self.compaction = LogCompaction(self, self._segments, self._snapshots, context, lambda: self._producers)
-        self.failed: str | None = None
-        """Why appends are rejected after a write or flush with an unknown outcome."""
-        self.read_only: str | None = None
-        """Why the log is read-only, or None if it is writable."""
-        self._begun = False
-        self._is_file_checked = False
-        """Whether the active segment's file was checked since the last periodic flush."""
-        self._is_inventory_stale = loaded.is_inventory_stale
-        self._validate_now(loaded.suspects)
-
-    def _find_forgotten_gaps(self) -> None:
-        """An empty segment of a mirrored log stands for a gap, also if the state directory has lost its record."""
-        empty = [(segment.base, stop) for segment, stop in self._segments.ranges() if not segment.size_bytes]
-        for start, stop in empty if empty and is_mirrored(self.directory) else ():
-            if stop - start <= MAX_RELATIVE and not self._gaps.within(start, stop):  # a longer one is an offset jump
-                self._gaps.note((start, stop))
 
     def __repr__(self) -> str:
         return f"Log({self.directory}, [{self.log_start}, {self.log_end}), local from {self.local_start})"
@@ -250,12 +216,7 @@ class Log:
     @property
     def recovery_point(self) -> int:
         """The offset below which all batches are flushed in their segments."""
-        return self._flush_state.point
-
-    @property
-    def sealed(self) -> int:
-        """The offset below which closed segments are durable with their indexes and snapshots."""
-        return self._flush_state.sealed
+        return self.durability.state.point
 
     @property
     def commit_due(self) -> bool:
@@ -367,6 +328,10 @@ class Log:
         """The total size of the local segments, without indexes and preallocated space."""
         return sum(segment.size_bytes for segment in self._segments)
 
+    @property
+    def segment_count(self) -> int:
+        return len(self._segments)
+
     def closed(self) -> tuple[SegmentView, ...]:
         """Return the closed segments, oldest first."""
         return closed_views(self._segments)
@@ -396,7 +361,7 @@ class Log:
             except FileNotFoundError, CorruptFile:
                 at = self._segments.find(first)
                 suspects = self._segments.closed[at : at + _CHECKED_AFTER_ERROR]
-                if self.check_files(suspects):
+                if self.integrity.check_files(suspects):
                     continue
                 for segment in suspects:  # An open descriptor would keep the damage after the file is replaced.
                     segment.handle.drop()
@@ -408,7 +373,7 @@ class Log:
 
     def _is_in_unresolved_gap(self, offset: int) -> bool:
         """Return whether *offset* is in a local gap that has not been compared with the bucket yet."""
-        if not self._gaps or self.on_loss is None:
+        if not self._gaps or self.integrity.on_loss is None:
             return False
         return any(start <= offset < stop for start, stop in self._gaps.found)
 
@@ -438,28 +403,9 @@ class Log:
 
     def _validate_segment(self, at: int) -> bool:
         """Validate the closed segment with index *at* before its first use; see `validate_closed_segment`."""
-        return validate_closed_segment(self._context, self.name, self._segments, self._gaps, at, self._on_repaired)
-
-    def settled(self, base: int) -> bool:
-        """Validate the closed segment at *base*, and return False if that had to repair it. Raises RepairInProgress,
-        CorruptFile, DiskFull, OSError."""
-        return self._reader.is_settled(self._segments.find(base))
-
-    def _on_repaired(self, cut: Truncation | None, lost: Gap | None) -> None:
-        if cut is not None:
-            self.cuts.append(cut)
-        if lost is not None and self.on_loss is not None:
-            self.on_loss()
-
-    @property
-    def repairing(self) -> bool:
-        """Whether a background thread is repairing a segment of this log."""
-        return self._context.repairs.busy(self.directory)
-
-    @property
-    def repairs(self) -> int:
-        """The number of finished background repairs in the whole data directory."""
-        return self._context.repairs.ended
+        return validate_closed_segment(
+            self._context, self.name, self._segments, self._gaps, at, self.integrity.on_repaired
+        )
 
     def batches(self, start: int | None = None, stop: int | None = None) -> Iterator[tuple[BatchHeader, bytes]]:
         """Yield the local batches in offsets [start, stop), oldest first. Raises CorruptFile, OSError."""
@@ -486,114 +432,7 @@ class Log:
             return None
         return TimestampOffset(record[0], record[1], self._epoch_cache.epoch_at(record[0]))
 
-    # -- files that are removed or changed from outside --
-
-    @property
-    def segment_count(self) -> int:
-        return len(self._segments)
-
-    def plan_file_check(self) -> Callable[[], Sequence[Segment]]:
-        """Return a function that finds the suspects for `check_files` in any thread. It raises OSError."""
-        return plan_size_check(self._segments.closed)
-
-    def check_files(self, suspects: Iterable[Segment] = ()) -> bool:
-        """Check the active segment and the closed *suspects*, and return whether a closed one was reloaded. The offsets
-        that it has lost become a gap. Raises DiskFull, OSError."""
-        self._check_active_file()
-        if not self._begun or self.failed is not None or self.repairing:
-            return False
-        changed = plan_size_check(segment for segment in suspects if not segment.gone)()
-        try:
-            for segment in changed:
-                reload_segment(self._context, self._segments, self._gaps, segment, self.log_start)
-        finally:
-            if changed and self._gaps.found and self.on_loss is not None:
-                self.on_loss()
-        self._validate_now([segment.base for segment in changed if segment.size_bytes])
-        return bool(changed)
-
-    def refuse_reads(self, base: int | None) -> None:
-        """Refuse to read the segment at *base*, which has a batch with a wrong base offset. None ends that."""
-        segment = None if base is None else self._segments[self._segments.find(base)]
-        self._reader.misnumbered = segment if segment is not None and segment.base == base else None
-
-    def _validate_now(self, bases: Iterable[int]) -> None:
-        for base in bases:
-            with suppress(TierdError):  # The repair continues in a thread, or the first read reports the error.
-                self.settled(base)
-
-    def _check_active_file(self) -> None:
-        """Reject appends from now on if they would no longer reach the active segment's file."""
-        health, active = self._context.health, self._segments.active
-        if health is None or not self._begun or self.failed is not None or active.gone:
-            return
-        try:
-            change = describe_active_change(active)
-        except OSError as error:
-            change = str(error) if health.note(error) else None
-        if change is None:
-            return
-        if health.check_identity() and health.reason is None:
-            self.failed = f"{change} while tierd was running"
-            log.error("the log rejects writes: %s", self.failed, extra={"partition": self._where})
-            self.reserve_assigned_offsets()
-        else:
-            self.failed = f"{health.path} is offline: {health.reason}"
-
-    def reserve_assigned_offsets(self) -> None:
-        """Durably record the log end offset in the state directory, because the files may be lost. The next startup
-        then reports what is missing below it. Safe in any thread."""
-        try:
-            self._gaps.reserve(self.log_end)
-        except (DiskFull, OSError) as error:
-            log.error("cannot record the log end offset", extra={"partition": self._where, "why": str(error)})
-
     # -- startup --
-
-    def recall(self, seed: SeedFiles, at: int) -> None:
-        """Restore lost producer state and leader epochs from *seed*, which covers the batches below *at*. Call it
-        before `begin`, in any thread, with exclusive use of the log. Raises CorruptFile, DiskFull, OSError."""
-        self._producers = replay_from_seed(
-            self._context, self.name, self._segments, self._snapshots, self._epoch_cache, seed, at
-        )
-        self._update_last_stable()
-        self._update_visible_offsets()
-        self.forgetful = False
-
-    def judge_gaps(self, start: int, stop: int, asked: Collection[Gap] | None = None) -> tuple[Gap, ...]:
-        """Compare the gaps in *asked* (default: `found_gaps`) with the remote offset range [start, stop).
-
-        Return the gaps that the bucket covers; `local_start` moves past them. The others are recorded as lost, or stay
-        in `found_gaps` while their segment is being repaired. Call it before `begin` and promptly after `on_loss`,
-        because later the truncated segment itself may have been uploaded. Raises DiskFull, OSError.
-        """
-        asked = self._gaps.found if asked is None else asked
-        within = self._gaps.found_within(start, stop) if start <= self.local_start else ()
-        healed = tuple(gap for gap in within if gap in asked)
-        if healed and healed[-1][1] > self.local_start:
-            self._checkpoint_log_start()
-            self._delete_segments_below(healed[-1][1])
-        self._gaps.judge([gap for gap in asked if gap in healed or self._try_write_markers(gap)], healed)
-        return healed
-
-    def _try_write_markers(self, gap: Gap) -> bool:
-        """Write the abort markers that were lost in *gap*. Return False if a repair must finish first."""
-        if is_internal(self.name.topic) or self.read_only is not None:
-            return True
-        ranges = self._segments.ranges()
-        bases = [one.base for one, stop in ranges if one.has_txn_index and one.base < gap[1] and gap[0] < stop]
-        try:
-            for base in bases:
-                self.settled(base)
-                at = self._segments.find(base)
-                if (stop := self._segments.next_base(at)) is not None:
-                    write_lost_markers(self._context, self._segments, self._segments[at], stop, self.epoch_at)
-                    self.settled(base)
-        except RepairInProgress:
-            return False
-        except CorruptFile as error:
-            log.error("cannot write lost abort markers: %s", error, extra={"partition": self._where})
-        return True
 
     def begin(
         self,
@@ -616,7 +455,7 @@ class Log:
         if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
-            self._reset_to(first_append, seed, over=over, compared=compared)
+            reset_log(self, first_append, seed, over=over, compared=compared)
         if assigned_end > self.log_end and not is_internal(self.name.topic):
             self._gaps.reserve(assigned_end)
         if self._is_inventory_stale:
@@ -628,19 +467,6 @@ class Log:
         self._epoch_cache.enter(epoch, self.log_end)
         self.leader_epoch = epoch
         self._begun = True
-
-    def discard_erased(self, erased_end: int) -> None:
-        """Keep the records below *erased_end* out of the quarantine, before `begin` moves the whole log there.
-
-        The segment that has later records too is emptied, after those are copied. Raises DiskFull, OSError.
-        """
-        segment = self._segments.first
-        if segment.base < erased_end and segment.size_bytes:
-            quarantine_from(self._context.set_aside, self.name, segment.handle.path, segment.size_bytes, erased_end)
-            with closing(self._context.disk.open(segment.handle.path)) as file:
-                file.truncate(0)
-                file.fsync()
-            segment.size_bytes = 0
 
     def _skip_lost_offsets(self) -> None:
         """Start a segment after the lost offsets. Consumers may have seen them, so they are never assigned again."""
@@ -660,41 +486,6 @@ class Log:
         self._roll_to(offset)
         self.log_end = offset
         self._update_last_stable()
-        self._update_visible_offsets()
-
-    def _start_at(self, offset: int) -> None:
-        """Durably move the start and the end of an empty log to *offset*."""
-        self._context.persist_start(self.name, offset)
-        self.log_start, self.start_known = offset, True
-        self._reset_to(offset, None, over=False)
-
-    def _reset_to(
-        self, offset: int, seed: SeedFiles | None, *, over: bool, compared: Sequence[ComparedSegment] = ()
-    ) -> None:
-        starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
-        log.log(
-            logging.WARNING if self.log_end else logging.DEBUG,  # an empty log loses nothing, and a recovery has many
-            "the log start offset is above the log end offset; resetting the local log to it"
-            if starts_after_end and not over and seed is None
-            else "resetting the local log to the remote end offset",
-            extra={"partition": self._where, "end": self.log_end, "to": offset},
-        )
-        self._checkpoint_log_start()
-        self.end_mirroring()  # the stored outcomes do not cover the seed's transactions
-        if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
-            quarantine_segments(
-                self._context, self.name, self._segments, self._snapshots, newest_first=True, compared=compared
-            )
-            self.high_watermark = self.last_stable = self.log_start
-        if seed is not None:
-            self._producers = load_seed(seed, self._epoch_cache, self._context.clock.now_ms())
-        reset_to_empty_segment(
-            self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings, compared
-        )
-        self.log_end = self.loaded_end = self.local_start = offset
-        self._flush_state.restart(offset)
-        self._update_last_stable()
-        self._reset_durable_end()
         self._update_visible_offsets()
 
     # -- appending --
@@ -812,9 +603,9 @@ class Log:
         return True
 
     def _check_appendable(self, size_bytes: int, *, internal: bool) -> None:
-        if not self._is_file_checked:
-            self._is_file_checked = self._begun
-            self._check_active_file()
+        if not self.integrity.is_active_checked:
+            self.integrity.is_active_checked = self._begun
+            self.integrity.check_active_file()
         if self.failed is not None:
             raise StorageFailed(f"{self.failed}; restart to recover from the disk")
         if self.read_only is not None:
@@ -842,7 +633,7 @@ class Log:
             raise
 
     def _note_refusal(self, error: DiskFull | OSError, size_bytes: int) -> None:
-        self._check_active_file()
+        self.integrity.check_active_file()
         if self.failed is None:
             self._context.reserve.note_failure(error, size_bytes)
 
@@ -855,14 +646,14 @@ class Log:
     def roll(self) -> bool:
         """Start a new segment, or return False if the active one is empty or the log has failed. Readers keep their
         descriptors. After DiskFull or OSError the old segment is still active."""
-        self._check_active_file()
+        self.integrity.check_active_file()
         if not self._segments.active.size_bytes or self.failed is not None:
             return False
         self._roll_to(self.log_end)
         return True
 
     def _roll_to(self, base: int) -> None:
-        self._check_active_file()
+        self.integrity.check_active_file()
         if self.failed is not None:
             raise StorageFailed(f"{self.failed}; restart to recover from the disk")
         context = self._context
@@ -899,99 +690,7 @@ class Log:
         """Remove producers without an open transaction that were idle for *after_ms*, and return their number."""
         return self._producers.expire(now_ms, after_ms)
 
-    # -- durability --
-
-    def unflushed(self, *, active: bool = False, rechecks_file: bool = True) -> FlushJob | None:
-        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
-
-        It is called shortly after appends, so it checks that they have reached the file, and has the next append check
-        again. Only the appends between these two checks can be acknowledged into a removed file.
-
-        Without *rechecks_file*, the check is skipped if nothing was appended since the last one. Use that only if the
-        file is read afterwards.
-        """
-        if rechecks_file or self._is_file_checked:
-            self._check_active_file()
-        self._is_file_checked = False
-        if self.failed is not None:
-            return None
-        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
-        if job is not None and job.upto == self.log_end:
-            job.end = self.mark_end()
-        elif job is not None and job.upto == job.sealed:
-            job.end = LogEnd(job.upto, job.sealed, 0, None)
-        if job is not None and job.sealed > self._flush_state.sealed:
-            job.also = self._txn_inventory.update(self._segments.closed)
-        return job
-
-    def flush_due(self, now_monotonic_ms: int) -> bool:
-        """Return whether the topic's flush settings call for a commit now."""
-        behind = self.log_end - self.durable_end if self._has_own_files else 0
-        return flush_due(self._settings, behind, now_monotonic_ms - self._flush_state.flushed_ms)
-
-    def flushed(self, job: FlushJob) -> None:
-        """Advance the flushed offset after *job* has run, or reject further appends if it failed."""
-        if job.directory != self.directory:
-            return  # the log moved to another data directory, which made all of it durable
-        if job.put_off or not (job.failed or self._flush_state.is_current(job)):
-            return
-        if job.failed:
-            self.failed = "fsync failed, so the state of the log on disk is unknown"
-            return
-        self._flush_state.done(job, self._context.clock.monotonic_ms())
-        if job.end is not None:
-            self._advance_durable_end(job.end)
-
-    def mark_end(self) -> LogEnd:
-        active = self._segments.active
-        return LogEnd(self.log_end, active.base, active.size_bytes, self._stable)
-
-    def copy_pending(self, pieces: list[bytes], max_bytes: int) -> int | None:
-        """Add journal entries for the batches from `durable_end` on to *pieces*, and return their size.
-
-        Return None if the log must be flushed instead, for example because they would exceed *max_bytes*.
-        """
-        mark, segments = self._durable_mark, self._segments
-        if mark is None or self.failed is not None:
-            return None
-        first = len(segments) - 1 if mark.base == segments.active.base else segments.find(mark.base)
-        if segments[first].base != mark.base:
-            return None
-        added: list[bytes] = []
-        position, total_bytes = mark.position, 0
-        for at, segment in enumerate(segments.since(first), first):
-            if (size_bytes := segment.size_bytes - position) > 0:
-                total_bytes += ENTRY_HEADER_BYTES + size_bytes
-                if total_bytes > max_bytes or (batches := _read_back(segment, position, size_bytes)) is None:
-                    return None
-                place = segment.base, segments.next_base(at) or self.log_end, position, size_bytes
-                added += encode_entry_header(self.topic_id.raw, self.name.partition, *place), batches
-            position = 0
-        if not added and self.durable_end < self.log_end:
-            return None  # Lost offsets were skipped, which only the name of the new segment records.
-        pieces += added
-        return total_bytes
-
-    def journaled(self, end: LogEnd) -> None:
-        """Record that the commit journal has the batches up to *end*."""
-        self._flush_state.flushed_ms = self._context.clock.monotonic_ms()
-        self._advance_durable_end(end)
-
-    def _advance_durable_end(self, end: LogEnd) -> None:
-        if end.offset >= self.durable_end:
-            self.durable_end, self._durable_mark = end.offset, end
-        if self._wait_for_flush and not self.waits_for_bucket:
-            if end.offset > self.high_watermark:
-                self.high_watermark = end.offset
-                if end.base == (active := self._segments.active).base:
-                    active.hint(end.offset, end.position)  # where reads stop
-            if end.stable is not None and end.stable > self.last_stable:
-                self.last_stable = end.stable
-
-    def _reset_durable_end(self) -> None:
-        """Forget what was journaled, because the flushed offset has been set anew."""
-        self.durable_end = self.recovery_point
-        self._durable_mark = self.mark_end() if self.durable_end == self.log_end else None
+    # -- confirmation by the bucket --
 
     def confirm(self, end: int, stable: int | None) -> None:
         """Record that the bucket has all offsets below *end*. *stable* is the `decided_end` there, if it is known."""
@@ -1019,7 +718,7 @@ class Log:
         """Durably advance the log start offset to *offset*, then delete the segments below it. Return it."""
         offset = min(offset, self.log_end)
         if offset > self.log_start:
-            self._flush_snapshot_for(offset)
+            self.durability.flush_snapshot_for(offset)
             self._context.persist_start(self.name, offset)  # after DiskFull nothing has changed
             self.start_moved(offset)()
         return self.log_start
@@ -1027,16 +726,6 @@ class Log:
     def _checkpoint_log_start(self) -> None:
         if self.start_known:
             self._context.persist_start(self.name, self.log_start)
-
-    def memory_below(self, offset: int) -> Callable[[], None] | None:
-        """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
-        None if it is already durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
-        return self._flush_state.memory_below(self._segments, self._context.disk, offset)
-
-    def _flush_snapshot_for(self, offset: int) -> None:
-        flush_snapshot = self.memory_below(offset)
-        if flush_snapshot is not None:
-            flush_snapshot()
 
     def start_moved(self, offset: int) -> Callable[[], None]:
         """Apply a new log start offset that is already checkpointed, and delete the closed segments below it. Return a
@@ -1058,7 +747,7 @@ class Log:
     def _delete_segments_below(self, offset: int) -> None:
         removed = self._segments.below(offset)
         if removed:
-            self._flush_snapshot_for(offset)  # usually a thread has already done this
+            self.durability.flush_snapshot_for(offset)  # usually a thread has already done this
             write_inventory(self._context.disk, self.directory, islice(self._segments.ranges(), len(removed), None))
             self._segments.drop(len(removed))
             for segment in removed:
@@ -1066,24 +755,6 @@ class Log:
                 self._snapshots.forget(segment.base)
             self._context.trash.throw(removed, self._settings.file_delete_delay_ms)
         self.local_start = max(self._segments.first.base, self.log_start)
-
-    def prepare_close(self) -> FlushJob | None:
-        """Trim the active segment and write a final snapshot. Run the returned job, then call `flushed`."""
-        self._check_active_file()
-        active = self._segments.active
-        if self.failed is not None or active.builder is None:
-            return None
-        active.seal(self._context.disk)
-        if self.log_end > self._segments.first.base and self.log_end not in self._snapshots:
-            self._snapshots.write(self.log_end, self._producers)
-        has_changed = self._snapshots.has_written  # an append or a recovery has led to a new snapshot by now
-        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=has_changed)
-        save_inventory = self._txn_inventory.update(self._segments, anew=True)
-        if job is not None:
-            job.end, job.also = self.mark_end(), save_inventory
-        elif save_inventory is not None:
-            save_inventory()
-        return job
 
     # -- moving to another data directory --
 
@@ -1108,8 +779,7 @@ class Log:
         self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
         self.compaction = self.compaction.rehomed(context)
-        self._flush_state.rehome(self.log_end, self._segments.active.base)
-        self._reset_durable_end()
+        self.durability.rehome()
         if not self.waits_for_bucket:
             self.high_watermark, self.last_stable = self.log_end, self._stable
 
@@ -1141,21 +811,6 @@ class Log:
             segment.gone = True
             self._context.indexes.forget(segment)
             segment.handle.drop()
-
-
-def _read_back(segment: Segment, position: int, size_bytes: int) -> bytes | None:
-    """Return recent appends, which are in the page cache, or None if the file does not have them."""
-    try:
-        fd = segment.handle.acquire()
-    except OSError:
-        return None
-    try:
-        batches = os.pread(fd, size_bytes, position)
-    except OSError:
-        return None
-    finally:
-        segment.handle.release()
-    return batches if len(batches) == size_bytes else None
 
 
 def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:

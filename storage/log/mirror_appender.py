@@ -27,7 +27,7 @@ from tierd.storage.format.batch_walk import prepare_plain_run, walk_headers
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.indexes import MAX_RELATIVE
 from tierd.storage.log.log import Log
-from tierd.storage.log.remote_seed import SeedFiles, parse_remote_snapshot
+from tierd.storage.log.remote_seed import SeedFiles, parse_remote_snapshot, reset_log
 from tierd.storage.log.roll import new_segment
 from tierd.storage.recovery.segment_recovery import load_producers_at
 from tierd.storage.state.fetched_outcomes import FetchedOutcome, Transaction, is_mirrored
@@ -262,10 +262,12 @@ class MirrorAppender:
         return {*target._producers._open.items(), *((entry.producer_id, entry.first_offset) for entry in unflushed)}
 
     def _start_new_log(self, offset: int) -> None:
-        """A log that was seen empty at offset 0 is not new."""
+        """Durably move the start and the end of a new log to *offset*. One that was seen empty at 0 is not new."""
         target = self._log
         if offset and not target.log_end and not is_mirrored(target.directory):
-            target._start_at(offset)
+            target._context.persist_start(target.name, offset)
+            target.log_start, target.start_known = offset, True
+            reset_log(target, offset, None, over=False)
 
     def _skip_to(self, offset: int) -> None:
         """Record a gap that ends at *offset*, and end the open transactions in it."""
@@ -542,9 +544,8 @@ def rewind_log(target: Log, offset: int, seed: SeedFiles | None) -> None:
     target._outcomes = None
     target.log_end = offset
     target.high_watermark = min(target.high_watermark, offset)
-    target._flush_state.rewind(offset)
     target._update_last_stable()
-    target._reset_durable_end()
+    target.durability.rewind(offset)
     target.last_stable = min(target.last_stable, target._stable)
     target._update_visible_offsets()
 

@@ -465,7 +465,7 @@ class LogDirectory:
         longer change.
         """
         for partition_log in list(self.logs.values()) if self.health.has_vanished else ():
-            partition_log.reserve_assigned_offsets()
+            partition_log.integrity.reserve_assigned_offsets()
 
     def close(self, clean: bool) -> None:
         """Close all logs and unlock. With *clean*, flush them first so that the next startup needs no recovery."""

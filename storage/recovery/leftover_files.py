@@ -171,7 +171,7 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
     has_txn_index = old.has_txn_index
     if has_txn_index and not path_exists(old.path(Suffix.TXN_INDEX)):
         is_replaced = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
-        # Otherwise the remaining batches rebuild it, or the bucket's snapshot does (`lost_aborts`).
+        # Otherwise the remaining batches rebuild it, or the bucket's snapshot does (`restore_lost_aborts`).
         has_evicted_records = log_start < segments.first.base
         has_txn_index = is_replaced or size_bytes is not None or has_evicted_records
     if size_bytes is None:

@@ -211,7 +211,7 @@ def test_workload_covers_the_steps_of_the_journal(tmp_path: Path, monkeypatch: p
     assert calls["switch"] > 2
     assert calls["write"] < sum(len(observed.batches) for observed in workload.observed.values())
     assert max(sizes) > commit_journal.RESERVED_BYTES
-    assert all(observed.log.mark_end().base for observed in workload.observed.values())
+    assert all(observed.log.durability.mark_end().base for observed in workload.observed.values())
     assert {commit for one in workload.observed.values() for commit in one.outcomes.values()} == {False, True}
     assert Workload(tmp_path / "host", 0).run().disk.steps == workload.disk.steps
 

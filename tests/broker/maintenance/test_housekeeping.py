@@ -435,8 +435,9 @@ def test_idle_partitions_are_not_visited_until_their_deadline(
         step(plain)
     log = plain.log("t")
     with monkeypatch.context() as patch:
-        for method in ("view", "active_view", "maybe_roll", "flush_due"):
+        for method in ("view", "active_view", "maybe_roll"):
             patch.setattr(type(log), method, None)
+        patch.setattr(type(log.durability), "flush_due", None)
         clock.advance(60_000)
         step(plain)
     clock.advance(HOUR_MS // 2)

@@ -17,7 +17,7 @@ def unflushed_partition(fsync: Callable[[], object]) -> Mock:
     log = partition.log
     disk = Mock(fsync_files=lambda paths: (fsync(), {})[1])
     job = FlushJob(1, 0, Path("t-0"), disk, (Path("t-0/0.log"),), names=False, parent=None)
-    log.unflushed.side_effect = lambda active: None if log.flushed.called else job
+    log.durability.unflushed.side_effect = lambda active: None if log.durability.flushed.called else job
     return partition
 
 
@@ -31,9 +31,9 @@ def test_logs_are_flushed_concurrently_and_once_despite_two_callers() -> None:
 
     asyncio.run(flush_twice())
     flusher.close()
-    assert {(partition.log.flushed.call_count, partition.notify_tierer.call_count) for partition in partitions} == {
-        (1, 1)
-    }
+    assert {
+        (partition.log.durability.flushed.call_count, partition.notify_tierer.call_count) for partition in partitions
+    } == {(1, 1)}
 
 
 def test_outcome_of_an_fsync_is_recorded_although_the_caller_is_cancelled() -> None:
@@ -51,4 +51,4 @@ def test_outcome_of_an_fsync_is_recorded_although_the_caller_is_cancelled() -> N
 
     asyncio.run(cancel_and_repeat())
     flusher.close()
-    assert (fsync.call_count, partition.log.flushed.call_count) == (1, 1)
+    assert (fsync.call_count, partition.log.durability.flushed.call_count) == (1, 1)

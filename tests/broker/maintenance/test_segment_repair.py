@@ -160,7 +160,7 @@ def test_shutdown_waits_for_the_repair(broker: RunningBroker, disk: BlockingDisk
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(quick=True), broker._loop)
         disk.gate.set()
         stopping.result(60)
-    assert not broker.log("t").repairing
+    assert not broker.log("t").integrity.repairing
     broker.call(broker.log("t").close)
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 
@@ -183,7 +183,7 @@ def test_corrupt_time_index_does_not_cause_early_retention(tmp_path: Path, monke
         for due_ms, gone in ((0, False), (60_000, False), (3_600_000, True)):
             clock.advance(due_ms)
             broker.run(broker.broker.housekeeping.step())
-            until("no repair", lambda: not broker.call(lambda: broker.log("t").repairing))
+            until("no repair", lambda: not broker.call(lambda: broker.log("t").integrity.repairing))
             assert (broker.log("t").log_start > 0) is gone, due_ms
 
 
@@ -214,5 +214,5 @@ def test_corrupt_time_index_does_not_cause_early_tiered_retention(
         for _ in range(3):
             if target := planned_start():
                 assert broker.run(broker.local.move_log_start(partition.id, target)) == 0
-                until("no repair", lambda: not broker.call(lambda: broker.log("t").repairing))
+                until("no repair", lambda: not broker.call(lambda: broker.log("t").integrity.repairing))
         assert planned_start() == 0

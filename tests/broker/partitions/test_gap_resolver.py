@@ -302,9 +302,9 @@ def test_gap_with_lost_aborts_waits_until_the_bucket_returns_its_snapshot(tmp_pa
     log.end_transaction(7, 0, 0, commit=False, now_ms=T0)
     log.roll()
     snapshot = (log.directory / segment_file(1, Suffix.SNAPSHOT)).read_bytes()
-    job = log.unflushed()
+    job = log.durability.unflushed()
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     assert log.evict(1) == 1
     directory.close(clean=True)
     for path in log.directory.glob(f"{1:020d}.*"):

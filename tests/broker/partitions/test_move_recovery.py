@@ -138,10 +138,10 @@ async def crash_at_step(root: Path, at: int, power: Random | str | None) -> bool
     local_log = dirs.partition.log
     for _ in range(8):
         local_log.append(log_batch(3, size=400), now_ms=T0)
-    job = local_log.unflushed(active=True)
+    job = local_log.durability.unflushed(active=True)
     assert job is not None
     job.run()
-    local_log.flushed(job)
+    local_log.durability.flushed(job)
     local_log.move_log_start(4)
     for directory in dirs.directories:
         directory.write_checkpoints()

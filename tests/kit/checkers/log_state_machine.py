@@ -158,10 +158,10 @@ class LogStateMachine(RuleBasedStateMachine):
     @rule(active=st.booleans())
     @reboot_on_power_cut
     def flush(self, active: bool) -> None:
-        job = self.log.unflushed(active=active)
+        job = self.log.durability.unflushed(active=active)
         if job is not None:
             job.run()
-            self.log.flushed(job)
+            self.log.durability.flushed(job)
             self.model.durable_to = max(self.model.durable_to, job.upto)
         assert self.log.recovery_point >= self.log.view().active_base or job is None
 

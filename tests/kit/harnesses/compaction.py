@@ -34,10 +34,10 @@ def run_job(job: CleanJob, disk: Disk | None = None) -> tuple[CleanReport, list[
 
 def flush(log: Log, *, active: bool = False) -> None:
     """Flush the log, because only flushed segments can be compacted."""
-    job = log.unflushed(active=active)
+    job = log.durability.unflushed(active=active)
     if job is not None:
         job.run()
-        log.flushed(job)
+        log.durability.flushed(job)
 
 
 def plan(log: Log, now_ms: int, copied_to: int | None = None) -> CleanPlan | None:

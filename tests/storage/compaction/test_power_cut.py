@@ -89,7 +89,7 @@ def check(data_dir: DataDirectory, history: KeyedWorkload) -> None:
     directory = data_dir.open()
     log = directory.logs[TP]
     check_indexes(log.directory, max(history.written))
-    assert not log.cuts
+    assert not log.integrity.cuts
     assert not log.gaps
     at = 0
     for header, raw in log.batches():

@@ -460,5 +460,5 @@ def test_logs_of_watch_and_archive_mode_ignore_the_durability_setting(pair: Foll
     archived = make_remote_only_log(pair.reader.context, pair.reader.path, TP, TOPIC_ID, settings, **offsets, epochs=())
     for log in (pair.log, archived):
         assert (log.high_watermark, log.last_stable) == (10, 10)
-        assert (log.commits, log.commit_due, log.flush_due(1 << 60)) == (False, False, False)
+        assert (log.commits, log.commit_due, log.durability.flush_due(1 << 60)) == (False, False, False)
     must_agree(pair)

@@ -41,7 +41,7 @@ def use(log: Log) -> None:
     log.append(batch(3), now_ms=T0)
     log.move_log_start(1)
     log.roll()
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
 
@@ -88,7 +88,7 @@ def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
     log = data_dir.new_log(directory)
     log.append(batch(3), now_ms=T0)
     disk.fail(errno.ENOSPC, "fsync_file", below=directory.path)
-    job = log.unflushed(active=True)
+    job = log.durability.unflushed(active=True)
     assert job is not None
     with pytest.raises(StorageFailed):
         job.run()

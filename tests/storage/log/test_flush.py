@@ -17,22 +17,22 @@ from tierd.storage.log.flush import FlushJob, run_together
 
 def test_flushing_moves_the_recovery_point(opened: OpenLog) -> None:
     log = opened.log
-    assert log.unflushed() is None
+    assert log.durability.unflushed() is None
     fill(log, 60)
     flush(log)
     assert log.recovery_point == log.view().active_base
-    assert log.unflushed() is None
+    assert log.durability.unflushed() is None
     log.settings = replace(SMALL, flush_messages=1, internal_segment_bytes=1 << 20)
     log.append(batch(), now_ms=T0)
-    assert log.flush_due(0)
-    job = log.unflushed(active=True)
+    assert log.durability.flush_due(0)
+    job = log.durability.unflushed(active=True)
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     assert log.recovery_point == log.log_end
-    assert not log.flush_due(0)
+    assert not log.durability.flush_due(0)
     log.roll()
-    job = log.unflushed()  # its indexes are not durable yet
+    job = log.durability.unflushed()  # its indexes are not durable yet
     assert job is not None
     assert job.upto == log.log_end
 
@@ -52,43 +52,43 @@ def test_flushed_records_are_stable_after_a_restart(tmp_path, is_clean):
 def test_shutdown_syncs_the_indexes_and_the_snapshot_of_a_flushed_log(opened):
     fill(opened.log, 3)
     flush_active(opened.log)
-    job = opened.log.prepare_close()
+    job = opened.log.durability.prepare_close()
     assert job is not None
     assert {path.suffix for path in job._files} == {".log", ".index", ".timeindex", ".snapshot"}
 
 
 def test_shutdown_syncs_nothing_of_a_log_that_is_unchanged_since_the_last_one(opened):
     fill(opened.log, 3)
-    assert opened.reopen().prepare_close() is None
+    assert opened.reopen().durability.prepare_close() is None
 
 
 def flush_active(log):
-    job = log.unflushed(active=True)
+    job = log.durability.unflushed(active=True)
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
 
 
 def test_flush_is_due_after_flush_ms(opened: OpenLog) -> None:
     opened.log.settings = replace(SMALL, flush_ms=1000)
     fill(opened.log, 1)
-    assert not opened.log.flush_due(999)
-    assert opened.log.flush_due(1000)
+    assert not opened.log.durability.flush_due(999)
+    assert opened.log.durability.flush_due(1000)
 
 
 def test_failed_flush_rejects_further_appends(opened: OpenLog) -> None:
     fill(opened.log, 60)
-    job = opened.log.unflushed()
+    job = opened.log.durability.unflushed()
     assert job is not None
     opened.log.directory.rename(opened.data_dir.root / "gone")
     opened.log.directory.write_bytes(b"no folder")
     with pytest.raises(StorageFailed):
         job.run()
-    opened.log.flushed(job)
+    opened.log.durability.flushed(job)
     opened.log.directory.unlink()
     (opened.data_dir.root / "gone").rename(opened.log.directory)
     with pytest.raises(StorageFailed):
         fill(opened.log, 1)
-    assert opened.log.unflushed() is None
+    assert opened.log.durability.unflushed() is None
     opened.log.failed = None
 
 
@@ -98,26 +98,26 @@ def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> 
     data_dir = DataDirectory(tmp_path, disk=disk)
     log = data_dir.new_log(data_dir.open())
     fill(log, 60)
-    job = log.unflushed(active=True)
+    job = log.durability.unflushed(active=True)
     assert job is not None
     disk.fail(code, "fsync_file", below=tmp_path)
     with pytest.raises(FlushDeferred):
         job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     assert log.failed is None
     assert log.recovery_point == 0
     disk.clear_faults()
     fill(log, 1)
-    job = log.unflushed(active=True)
+    job = log.durability.unflushed(active=True)
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     assert log.recovery_point == log.log_end
 
 
 def test_flush_of_a_deleted_partition_succeeds(opened: OpenLog) -> None:
     fill(opened.log, 60)
-    job = opened.log.unflushed()
+    job = opened.log.durability.unflushed()
     assert job is not None
     opened.directory.remove(TP)
     job.run()

@@ -173,7 +173,7 @@ def test_preallocated_segment_survives_a_restart(opened: OpenLog) -> None:
     for clean in (False, True):
         log = opened.reopen(clean=clean)
         assert log_bytes(log) == written
-        assert log.cuts == []
+        assert log.integrity.cuts == []
     assert opened.data_dir.set_aside_files() == []
 
 

@@ -71,9 +71,9 @@ class Run:
         self.appender.append(memoryview(raw), listed, fetch_offset=offset, high_watermark=self.source.log_end)
 
     def flush(self, *, active=False):
-        if (job := self.log.unflushed(active=active)) is not None:
+        if (job := self.log.durability.unflushed(active=active)) is not None:
             job.run()
-            self.log.flushed(job)
+            self.log.durability.flushed(job)
 
     def crash(self):
         self.disk.power_on(self.rng.randint(1, 12))

@@ -10,6 +10,7 @@ from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, seg
 from tierd.storage.format.metadata_files import encode_epochs
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
 from tierd.storage.log.log import Log
+from tierd.storage.log.remote_seed import restore_from_seed
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.view import LogSeed
 
@@ -43,7 +44,7 @@ def test_gap_covered_by_the_bucket_moves_the_local_start(tmp_path: Path) -> None
     log = directory.logs[TP]
     assert log.gaps == (gap,)
     whole = log_bytes(log)
-    assert log.judge_gaps(0, gap[1]) == (gap,)
+    assert log.integrity.judge_gaps(0, gap[1]) == (gap,)
     assert (log.local_start, log.log_start, log.gaps) == (gap[1], 0, ())
     assert (place.data / "log-start-offset-checkpoint").read_text() == "0\n1\nt 0 0\n"
     log.begin(1, 0)
@@ -58,7 +59,7 @@ def test_gap_not_covered_by_the_bucket_remains(start: int, short_by: int, tmp_pa
     _, directory, gap = torn_in_the_middle(tmp_path)
     log = directory.logs[TP]
     before = log_bytes(log)
-    assert log.judge_gaps(start, gap[1] - short_by) == ()
+    assert log.integrity.judge_gaps(start, gap[1] - short_by) == ()
     assert (log.local_start, log.gaps) == (0, (gap,))
     log.begin(1, 0)
     assert log_bytes(log) == before
@@ -67,10 +68,10 @@ def test_gap_not_covered_by_the_bucket_remains(start: int, short_by: int, tmp_pa
 def test_gap_recorded_as_lost_stays_lost(tmp_path: Path) -> None:
     """The truncated segment is uploaded later. Its range covers the gap, but it lacks the records."""
     place, directory, gap = torn_in_the_middle(tmp_path)
-    directory.logs[TP].judge_gaps(0, 0)
+    directory.logs[TP].integrity.judge_gaps(0, 0)
     directory.close(clean=True)
     log = place.open().logs[TP]
-    assert log.judge_gaps(0, log.log_end) == ()
+    assert log.integrity.judge_gaps(0, log.log_end) == ()
     assert log.gaps == (gap,)
     log.move_log_start(gap[1])
     assert log.gaps == ()
@@ -79,7 +80,7 @@ def test_gap_recorded_as_lost_stays_lost(tmp_path: Path) -> None:
 def test_unresolved_gap_survives_a_crash(tmp_path: Path) -> None:
     place, directory, gap = torn_in_the_middle(tmp_path)
     directory.close(clean=False)
-    assert place.open().logs[TP].judge_gaps(0, gap[1]) == (gap,)
+    assert place.open().logs[TP].integrity.judge_gaps(0, gap[1]) == (gap,)
 
 
 def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
@@ -96,10 +97,10 @@ def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
     fill(log, 30, producer=6)
     log.roll()
     fill(log, 2, producer=6, first=90)
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     folder = data_dir.data / f"{TP}"
     seed = LogSeed((folder / segment_file(at, Suffix.SNAPSHOT)).read_bytes(), encode_epochs(list(log.epochs)))
     assert log.evict(at) == at
@@ -117,7 +118,7 @@ def test_seed_restores_producer_state_and_leader_epochs(tmp_path: Path) -> None:
     log = directory.logs[TP]
     assert log.forgetful
     assert log.epoch_at(0) is None
-    log.recall(seed, at)
+    restore_from_seed(log, seed, at)
     assert not log.forgetful
     assert [(entry.epoch, entry.start_offset) for entry in log.epochs] == [(0, 0), (3, 60)]
     log.begin(4, 0)
@@ -151,7 +152,7 @@ def test_seed_inside_the_local_log_replays_only_later_batches(tmp_path: Path) ->
         coordinator_epoch=None,
         txn_first_offset=None,
     )
-    log.recall(LogSeed(encode_snapshot([entry]), b"0\n2\n0 0\n3 60\n"), second)
+    restore_from_seed(log, LogSeed(encode_snapshot([entry]), b"0\n2\n0 0\n3 60\n"), second)
     log.begin(4, 0)
     assert log.append(batch(3, size=100, producer=(6, 0, 93)), now_ms=T0).duplicate
     snapshots = sorted(path.name for path in log.directory.glob("*.snapshot"))
@@ -163,10 +164,10 @@ def test_eviction_keeps_the_producer_state(tmp_path: Path) -> None:
     directory = data_dir.open()
     log = data_dir.new_log(directory)
     fill(log, 40)
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     log.evict(log.closed()[-1].base)
     directory.close(clean=False)
     assert not data_dir.open().logs[TP].forgetful

@@ -110,7 +110,7 @@ def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Pa
     directory = DataDirectory(tmp_path, SETTINGS).open()
     again = directory.logs[TP]
     assert again.closed()[0].size_bytes == groups[0].size_bytes
-    assert not again.cuts
+    assert not again.integrity.cuts
     assert log_bytes(again)
     directory.close(clean=True)
 

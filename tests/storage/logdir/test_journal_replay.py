@@ -61,10 +61,10 @@ class Host:
         for _ in range(count):
             self.log.append(batch(size=120 // len(fill), fill=fill, at_ms=T0 + self.log.log_end), now_ms=T0)
             pieces: list[bytes] = []
-            assert self.log.copy_pending(pieces, self.directory.journal.free_bytes)
+            assert self.log.durability.copy_pending(pieces, self.directory.journal.free_bytes)
             self.directory.journal.write(pieces)
             self.committed[self.log.log_end - 1] = pieces[-1]
-            self.log.journaled(self.log.mark_end())
+            self.log.durability.journaled(self.log.durability.mark_end())
 
     def flush(self) -> None:
         compaction.flush(self.log, active=True)

@@ -80,10 +80,10 @@ def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
     log = data_dir.new_log(directory)
     for i in range(40):
         log.append(batch(2, size=100), now_ms=T0 + i)
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     directory.write_checkpoints()
 
     def rows(name: str) -> list[str]:

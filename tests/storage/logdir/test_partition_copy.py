@@ -67,10 +67,10 @@ def test_moved_log_accepts_appends_and_reopens(
     assert os.pread(held.spans[0].fd, held.spans[0].length, held.spans[0].position)
     held.release()
     log.roll()
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     assert not (a.path / "t-0").exists()
     for directory in directories:
         directory.write_checkpoints()

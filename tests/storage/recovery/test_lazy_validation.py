@@ -56,18 +56,18 @@ def test_torn_segment_is_truncated_and_the_gap_recorded(tmp_path: Path) -> None:
     assert log.gaps == (gap,)
     offsets = [header.base_offset for _, header in iter_batches(sent)]
     assert offsets == [offset for offset in range(0, 120, 2) if offset != gap[0]]
-    assert [(cut.base, cut.next_offset) for cut in log.cuts] == [(base, gap[0])]
+    assert [(cut.base, cut.next_offset) for cut in log.integrity.cuts] == [(base, gap[0])]
     assert len(place.set_aside_files()) == 2
     directory.close(clean=True)
     again = place.open().logs[TP]
-    assert (log_bytes(again), again.gaps, again.cuts) == (sent, (gap,), [])
+    assert (log_bytes(again), again.gaps, again.integrity.cuts) == (sent, (gap,), [])
 
 
 def test_torn_segment_is_read_from_the_bucket_if_it_has_it(tmp_path: Path) -> None:
     place, whole, gap, _ = torn(tmp_path)
     log = place.open().logs[TP]
     log.begin(1, 0)
-    log.on_loss = lambda: log.judge_gaps(0, gap[1])  # type: ignore[func-returns-value, assignment]
+    log.integrity.on_loss = lambda: log.integrity.judge_gaps(0, gap[1])  # type: ignore[func-returns-value, assignment]
     assert slice_bytes(log, gap[0]) == b""
     assert (log.local_start, log.log_start, log.gaps) == (gap[1], 0, ())
     assert whole.endswith(log_bytes(log))
@@ -97,7 +97,7 @@ def test_overlap_with_the_next_segment_is_truncated(tmp_path: Path) -> None:
         file.write(second.read_bytes()[: header.size_bytes])
     log = place.open().logs[TP]
     assert log_bytes(log) == whole
-    assert (log.gaps, len(log.cuts)) == ((), 1)
+    assert (log.gaps, len(log.integrity.cuts)) == ((), 1)
 
 
 def ends_with_a_batch(path: Path) -> int:
@@ -201,7 +201,7 @@ def test_intact_segments_are_unchanged(tmp_path: Path) -> None:
     place, whole, _ = stopped(tmp_path)
     log = place.open().logs[TP]
     assert log_bytes(log) == whole
-    assert (log.gaps, log.cuts, place.set_aside_files()) == ((), [], [])
+    assert (log.gaps, log.integrity.cuts, place.set_aside_files()) == ((), [], [])
 
 
 def test_directory_with_the_name_of_an_index_is_renamed(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
             assert header.base_offset <= offset <= header.last_offset
         source = sorted((golden("legacy") / "data" / str(name)).glob("*.log"))
         assert log_bytes(log) == b"".join(path.read_bytes() for path in source)
-        assert (log.cuts, log.gaps, log.append(batch(), now_ms=T0).first_offset) == ([], (), 60)
+        assert (log.integrity.cuts, log.gaps, log.append(batch(), now_ms=T0).first_offset) == ([], (), 60)
         dumped = [line for path in source for line in dump_file(path, records=True) if line.kind != "batch"]
         assert [line.facts.get("offset") for line in dumped] == [record[0] for record in records]
     directory.close(clean=True)

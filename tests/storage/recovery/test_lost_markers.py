@@ -180,7 +180,7 @@ def test_outcome_survives_the_loss_of_all_files_of_the_markers_segment(
         path.unlink()
     expected = {before, after, undecided} if commit else {before, after}
     if is_running:
-        log.check_files(log.plan_file_check()())
+        log.integrity.check_files(log.integrity.plan_file_check()())
         assert seen(log, 0) == expected
         directory.close(clean=True)
     for _ in range(2):

@@ -59,7 +59,7 @@ def test_removed_segments_are_a_gap(tmp_path, settings, numbers, when):
     gap = written.ranges[numbers[0]][0], written.ranges[numbers[-1]][1]
     if when == "running":
         written.remove(*numbers)
-        assert written.log.check_files(written.log.plan_file_check()())
+        assert written.log.integrity.check_files(written.log.integrity.plan_file_check()())
     else:
         written.stop(clean=when == "stopped")
         written.remove(*numbers)
@@ -90,7 +90,7 @@ def test_truncated_segment_is_a_gap_even_without_its_indexes(tmp_path, is_runnin
     written.remove(1)
     path.write_bytes(log_of(tmp_path, base)[:position])
     if is_running:
-        written.log.check_files(written.log.plan_file_check()())
+        written.log.integrity.check_files(written.log.integrity.plan_file_check()())
     else:
         written.start()
     written.assert_lost(last.base_offset, stop)
@@ -134,7 +134,7 @@ def test_deletions_leave_no_gap(tmp_path, settings, change, by_tierd):
     written = Written(tmp_path, settings)
     inventory = (written.folder / INVENTORY_FILE).read_bytes()
     change(written.log, written.ranges[2][0])
-    assert not written.log.check_files(written.log.plan_file_check()())
+    assert not written.log.integrity.check_files(written.log.integrity.plan_file_check()())
     written.directory.trash.empty(all_of_it=True)
     written.stop(clean=not by_tierd)
     if not by_tierd:
@@ -182,7 +182,7 @@ def test_changed_active_segment_rejects_appends_and_keeps_its_offsets(tmp_path, 
     if not is_idle and damage is os.unlink:
         log.append(batch(2), now_ms=T0)  # acknowledged before the next check
     if not is_idle:
-        assert log.unflushed(active=True) is None
+        assert log.durability.unflushed(active=True) is None
     end = log.log_end
     with pytest.raises(StorageFailed, match="while tierd was running"):
         log.append(batch(2), now_ms=T0)

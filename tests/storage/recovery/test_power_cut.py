@@ -46,10 +46,10 @@ class Promise:
             self.acked[done.first_offset] = bytes(raw)
 
     def flush(self, log: Log, *, active: bool = False) -> None:
-        job = log.unflushed(active=active)
+        job = log.durability.unflushed(active=active)
         if job is not None:
             job.run()
-            log.flushed(job)
+            log.durability.flushed(job)
             self.durable_to = max(self.durable_to, job.upto)
 
 

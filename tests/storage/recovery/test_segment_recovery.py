@@ -49,7 +49,7 @@ def test_a_killed_broker_recovers_to_kafkas_files(tmp_path: Path) -> None:
     directory = data_dir.adopt("killed")
     for topic in RECOVERED:
         log = directory.logs[TopicPartition(topic, 0)]
-        assert log.cuts == []
+        assert log.integrity.cuts == []
         log.begin(parse_epochs((kafkas("recovered", topic) / "leader-epoch-checkpoint").read_bytes())[-1].epoch, 0)
     directory.close(clean=True)
     for topic in RECOVERED:
@@ -113,8 +113,8 @@ def test_damage_is_repaired_as_kafka_does(kind: str, tmp_path: Path) -> None:
     directory = data_dir.adopt("damaged", topic)
     log = directory.logs[TopicPartition(topic, 0)]
     log.begin(2, 0)
-    assert bool(log.cuts) == (kind in CUT)
-    assert len(list(data_dir.set_aside.rglob("*.log.*"))) == len(log.cuts)
+    assert bool(log.integrity.cuts) == (kind in CUT)
+    assert len(list(data_dir.set_aside.rglob("*.log.*"))) == len(log.integrity.cuts)
     _, different = NOT_LIKE_KAFKA.get(kind, ("", {}))
     assert compared(log.directory, kafkas("repaired", topic)) == different
     directory.close(clean=False)
@@ -138,7 +138,7 @@ def test_corruption_in_the_middle_keeps_later_segments(tmp_path: Path) -> None:
     directory = data_dir.adopt("damaged", "rd-flip-mid")
     log = directory.logs[TopicPartition("rd-flip-mid", 0)]
     assert (log.log_start, log.log_end) == (0, 200)
-    assert [(cut.base, cut.next_offset) for cut in log.cuts] == [(35, 45)]
+    assert [(cut.base, cut.next_offset) for cut in log.integrity.cuts] == [(35, 45)]
     assert log.gaps == ((45, 70),)
     assert "00000000000000000035.log.587-1987" in data_dir.set_aside_files()
     source = golden("kafka") / "damaged" / "rd-flip-mid-0"
@@ -211,7 +211,7 @@ def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
     assert len(log.closed()) > 2
     directory.close(clean=False)  # nothing is flushed or trimmed, as after a kill
     again = data_dir.open().logs[TP]
-    assert (again.log_end, again.cuts) == (120, [])
+    assert (again.log_end, again.integrity.cuts) == (120, [])
     assert log_bytes(again) == written
     again.begin(1, 0)
     duplicate = again.append(batch(3, size=100, producer=(5, 0, 117)), now_ms=T0)
@@ -236,10 +236,10 @@ def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> No
     directory = data_dir.open()
     log = data_dir.new_log(directory)
     fill(log)
-    job = log.unflushed()
+    job = log.durability.unflushed()
     assert job is not None
     job.run()
-    log.flushed(job)
+    log.durability.flushed(job)
     directory.write_checkpoints()
     directory.close(clean=False)
     first = data_dir.data / f"{TP}" / segment_file(0, Suffix.LOG)
@@ -247,7 +247,7 @@ def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> No
     broken[200] ^= 1
     first.write_bytes(broken)
     again = data_dir.open().logs[TP]
-    assert again.cuts == []  # the corruption is below the recovery point, where only a scrub finds it
+    assert again.integrity.cuts == []  # the corruption is below the recovery point, where only a scrub finds it
     assert again.log_end == 120
 
 

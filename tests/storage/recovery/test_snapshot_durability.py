@@ -7,7 +7,8 @@ import pytest
 from kit.builders.logs import T0, DataDirectory, OpenLog, batch, fill
 from kit.fakes.power_cut_disk import PowerCutDisk
 from tierd.storage.format.file_names import snapshot_file
-from tierd.storage.log.lost_aborts import restore_lost_aborts
+from tierd.storage.log.log_integrity import restore_lost_aborts
+from tierd.storage.log.remote_seed import restore_from_seed
 from tierd.storage.view import LogSeed
 
 
@@ -21,10 +22,10 @@ class FlushedLog(OpenLog):
         super().__init__(data_dir, directory, data_dir.new_log(directory))
         self.log.append(batch(producer=(7, 0, 0), attributes=0x10), now_ms=T0, in_transaction=True)
         fill(self.log, 60)
-        job = self.log.unflushed(active=True)
+        job = self.log.durability.unflushed(active=True)
         assert job is not None
         job.run()
-        self.log.flushed(job)
+        self.log.durability.flushed(job)
         directory.checkpoint_job()()
         self.snapshots = {path: path.read_bytes() for path in self.log.directory.glob("*.snapshot")}
         assert len(self.snapshots) > 2
@@ -62,7 +63,7 @@ def test_recovery_does_not_rewrite_the_snapshot_that_it_starts_from(flushed: Flu
 def test_snapshots_replayed_from_the_bucket_are_durable(flushed: FlushedLog) -> None:
     path, raw = min(flushed.snapshots.items())
     flushed.lose("*.snapshot")
-    flushed.log.recall(LogSeed(raw, b"0\n1\n0 0\n"), int(path.stem))
+    restore_from_seed(flushed.log, LogSeed(raw, b"0\n1\n0 0\n"), int(path.stem))
     flushed.assert_snapshots_survive_a_power_cut()
 
 

@@ -128,11 +128,16 @@ def test_appends_and_other_reads_continue_during_a_repair(damaged: Damaged) -> N
     finish_repairs(damaged, meanwhile)
     assert len(log.closed()) > segments, "it has rolled"
     assert bases(log) == without(damaged.gap, log.log_end)
-    assert (log.gaps, len(log.cuts), damaged.left(), log.repairing) == ((damaged.gap,), 1, [], False)
+    assert (log.gaps, len(log.integrity.cuts), damaged.left(), log.integrity.repairing) == (
+        (damaged.gap,),
+        1,
+        [],
+        False,
+    )
     assert len(damaged.data_dir.set_aside_files()) == 2
     damaged.directory.close(clean=True)
     again = damaged.data_dir.open().logs[TP]
-    assert (bases(again), again.gaps, again.cuts) == (without(damaged.gap, log.log_end), (damaged.gap,), [])
+    assert (bases(again), again.gaps, again.integrity.cuts) == (without(damaged.gap, log.log_end), (damaged.gap,), [])
 
 
 def test_repair_is_discarded_if_the_segment_is_deleted(damaged: Damaged) -> None:
@@ -140,7 +145,7 @@ def test_repair_is_discarded_if_the_segment_is_deleted(damaged: Damaged) -> None
     stop = damaged.ranges[1][1]
     finish_repairs(damaged, lambda: damaged.log.move_log_start(stop))
     assert bases(damaged.log) == list(range(stop, 120, 2))
-    assert (damaged.log.cuts, damaged.left()) == ([], [])
+    assert (damaged.log.integrity.cuts, damaged.left()) == ([], [])
     damaged.directory.purge()
     assert not list(damaged.path(Suffix.LOG).parent.glob(f"{damaged.base:020d}*"))
 

@@ -93,7 +93,7 @@ class FileMonitor:
 
     async def _check_partitions(self, partitions: Iterable[Partition]) -> None:
         checks = [
-            (partition, partition.log.plan_file_check())
+            (partition, partition.log.integrity.plan_file_check())
             async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD)
         ]
         results = await asyncio.to_thread(lambda: [(partition, _run(check)) for partition, check in checks])
@@ -105,7 +105,7 @@ class FileMonitor:
         try:
             if isinstance(suspects, OSError):
                 raise suspects
-            if partition.log.check_files(suspects):
+            if partition.log.integrity.check_files(suspects):
                 partition.notify_tierer(self._tier)
                 partition.wake()
         except (TierdError, OSError) as error:

@@ -250,7 +250,7 @@ class _DirectoryCommitter:
         else:
             if self._directory.health.check_identity():
                 for partition, end in ends.items():
-                    partition.log.journaled(end)
+                    partition.log.durability.journaled(end)
                 self._on_commit(ends)
                 return
         for partition in ends:
@@ -264,10 +264,11 @@ class _DirectoryCommitter:
         for partition in list(islice(self._requested, _MAX_LOGS_PER_ROUND)):
             local_log = partition.log
             is_here = local_log.health is health and not partition.is_gone
-            added = local_log.copy_pending(pieces, min(free_bytes - size_bytes, MAX_ENTRY_BYTES)) if is_here else None
+            max_bytes = min(free_bytes - size_bytes, MAX_ENTRY_BYTES)
+            added = local_log.durability.copy_pending(pieces, max_bytes) if is_here else None
             if added is not None:
                 size_bytes += added
-                end = ends[partition] = local_log.mark_end()
+                end = ends[partition] = local_log.durability.mark_end()
                 self._in_active[partition] = end.offset
             elif size_bytes and free_bytes - size_bytes < MAX_ENTRY_BYTES:
                 break  # the other file may take it
@@ -392,7 +393,7 @@ class LogFlusher:
             await asyncio.wait([running])
         if partition.is_gone:
             return
-        job = partition.log.unflushed(active=force_active)
+        job = partition.log.durability.unflushed(active=force_active)
         if job is not None:
             task = self._running[partition] = asyncio.create_task(self._run(partition, job))
             await asyncio.shield(task)  # a cancelled caller must not lose the outcome of an fsync
@@ -413,7 +414,7 @@ class LogFlusher:
         for partition in partitions:
             if partition in self._running or partition.is_gone:
                 tasks.append(asyncio.create_task(self._flush(partition, force_active=True)))
-            elif (job := partition.log.unflushed(active=True, rechecks_file=partition.internal)) is not None:
+            elif (job := partition.log.durability.unflushed(active=True, rechecks_file=partition.internal)) is not None:
                 jobs[partition] = job
         task = asyncio.create_task(self._run_group(jobs))
         self._running.update(dict.fromkeys(jobs, task))
@@ -426,7 +427,7 @@ class LogFlusher:
             for partition in jobs:
                 del self._running[partition]
         for partition, job in jobs.items():
-            has_closed_segments = job.sealed > partition.log.sealed
+            has_closed_segments = job.sealed > partition.log.durability.sealed
             self._apply(partition, job)
             if has_closed_segments or partition.needs_notification:
                 partition.notify_tierer(self._tier)
@@ -435,7 +436,7 @@ class LogFlusher:
         if job.put_off:
             self._on_unflushed(partition)
         old_watermark = partition.log.high_watermark
-        partition.log.flushed(job)
+        partition.log.durability.flushed(job)
         if partition.log.high_watermark != old_watermark:
             partition.wake()
 

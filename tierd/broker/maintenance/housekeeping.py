@@ -216,7 +216,7 @@ class Housekeeping:
         now_ms, due = self._clock.monotonic_ms(), []
         for partition in partitions:
             local_log = partition.log
-            if local_log.flush_due(now_ms):
+            if local_log.durability.flush_due(now_ms):
                 due.append((partition, local_log.log_end))
             elif local_log.settings.flush_ms is not None and local_log.durable_end < local_log.log_end:
                 self._dirty[partition] = None  # flush.ms can expire without another append.
@@ -234,7 +234,8 @@ class Housekeeping:
             except (TierdError, OSError) as error:
                 self._partitions.handle_error(partition, error, "cannot roll segment")
                 continue
-            if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
+            # The flush settings may have changed.
+            if rolled or partition.log.durability.flush_due(self._clock.monotonic_ms()):
                 unflushed.append(partition)
         return unflushed
 
@@ -405,7 +406,7 @@ class DuePartitions:
 def roll_deadline_ms(partition: Partition, clock: Clock, *, has_tier: bool) -> int | None:
     """Return the earliest time at which the active segment may have to be rolled or flushed because of its age."""
     local_log, settings = partition.log, partition.log.settings
-    if local_log.flush_due(clock.monotonic_ms()) or (
+    if local_log.durability.flush_due(clock.monotonic_ms()) or (
         settings.flush_ms is not None and local_log.durable_end < local_log.log_end
     ):
         return clock.now_ms()

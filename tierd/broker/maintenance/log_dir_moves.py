@@ -196,11 +196,11 @@ class LogDirMover:
         await self._in_thread(copy.begin)
         while True:
             name, size_bytes = local_log.active_log()
-            repairs = local_log.repairs
+            repairs = local_log.integrity.repairs
             await self._in_thread(lambda n=name, s=size_bytes: copy.round(n, s, lambda: self._should_abort(move)))  # type: ignore[misc]
-            busy = local_log.compaction.running or local_log.repairing
+            busy = local_log.compaction.running or local_log.integrity.repairing
             # After a repair, the truncated files would be copied again on the event loop.
-            unrepaired = local_log.repairs == repairs
+            unrepaired = local_log.integrity.repairs == repairs
             if unrepaired and not busy and local_log.size_bytes - copy.size_bytes <= self._swap_bytes:
                 return
             if self._should_abort(move):

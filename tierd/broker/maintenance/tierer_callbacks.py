@@ -128,7 +128,8 @@ class TiererCallbacks:
         if partition is not None:
             partition.remote = remote
             corrupt = remote.corrupt_segment
-            partition.log.refuse_reads(corrupt.base if corrupt is not None and corrupt.is_misnumbered else None)
+            misnumbered_base = corrupt.base if corrupt is not None and corrupt.is_misnumbered else None
+            partition.log.integrity.refuse_reads(misnumbered_base)
 
     def claim_changed(self, claim: Claim) -> None:
         if claim.is_outdated:

@@ -15,7 +15,8 @@ from tierd.broker.partitions.partition import Partition
 from tierd.remote.format.views import RemotePartition
 from tierd.status.stored_problems import LOGGED_GAP_REMEDY
 from tierd.storage.errors import FlushDeferred, StorageFailed
-from tierd.storage.log.lost_aborts import needs_remote_snapshot, restore_lost_aborts
+from tierd.storage.log.log_integrity import needs_remote_snapshot, restore_lost_aborts
+from tierd.storage.log.remote_seed import discard_erased, restore_from_seed
 from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.offset_gaps import Gap
 from tierd.storage.view import ComparedSegment
@@ -86,7 +87,7 @@ async def begin_partition(
     if seed is not None and tier is not None and local_log.size_bytes:
         compared = await _query_bucket(partition, partial(tier.compare_segments, local_log.view()), retry=diverged)
     elif diverged or first > local_log.log_end:
-        local_log.discard_erased(correction.erased_end)
+        discard_erased(local_log, correction.erased_end)
     local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end, compared=compared)
     if correction.recovered_end:
         local_log.allow_sequence_gaps(correction.recovered_end)
@@ -134,7 +135,7 @@ async def defer_startup(partition: Partition, correction: LogCorrection) -> None
     """
     await _remove_erased(partition, correction.erased_end)
     partition.log.move_log_start(correction.start)
-    partition.log.on_loss = lambda: None  # Gaps that reads find are resolved when the log begins.
+    partition.log.integrity.on_loss = lambda: None  # Gaps that reads find are resolved when the log begins.
     log.warning(
         "partition is not served until the bucket is reachable, because it may hold newer records than the disk",
         extra={"partition": str(partition), "log_end": partition.log.log_end, "copied_to": partition.copied_to},
@@ -147,7 +148,7 @@ async def restore_producer_state(partition: Partition, copied_to: int, tier: Rem
     fields: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
     try:
         seed = await tier.seed(partition.id)
-        await asyncio.get_running_loop().run_in_executor(None, partition.log.recall, seed, copied_to)
+        await asyncio.get_running_loop().run_in_executor(None, restore_from_seed, partition.log, seed, copied_to)
     except (RemoteUnavailable, CorruptFile) as error:
         log.error("cannot restore older producers and epochs", extra={**fields, "why": str(error)})
     else:
@@ -157,19 +158,20 @@ async def restore_producer_state(partition: Partition, copied_to: int, tier: Rem
 async def flush_to_log_end(partition: Partition) -> None:
     """Flush batches that an unclean shutdown left above the high watermark, so that consumers can read them."""
     local_log = partition.log
-    if local_log.high_watermark < local_log.log_end and (job := local_log.unflushed(active=True)) is not None:
+    is_hiding = local_log.high_watermark < local_log.log_end
+    if is_hiding and (job := local_log.durability.unflushed(active=True)) is not None:
         try:
             await asyncio.get_running_loop().run_in_executor(None, job.run)
         except (FlushDeferred, StorageFailed) as error:
             log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
-        local_log.flushed(job)
+        local_log.durability.flushed(job)
 
 
 async def flush_log(partition: Partition) -> None:
     """Make all batches durable. Raise TierdError or OSError."""
-    if (job := partition.log.unflushed(active=True)) is not None:
+    if (job := partition.log.durability.unflushed(active=True)) is not None:
         await asyncio.to_thread(job.run)
-        partition.log.flushed(job)
+        partition.log.durability.flushed(job)
 
 
 def resolve_log_start(partition: Partition, *, known: bool, deleted_to: int = 0) -> None:
@@ -338,7 +340,7 @@ class GapResolver:
         if not gaps:
             return
         partition, local_log = self._partition, self._partition.log
-        recovered = local_log.judge_gaps(start, stop, gaps)
+        recovered = local_log.integrity.judge_gaps(start, stop, gaps)
         for gap in gaps:
             fields = {"partition": str(partition), "gap": gap, "local_start": local_log.local_start}
             if gap in recovered:
@@ -351,7 +353,7 @@ class GapResolver:
 
         Call after the log is initialized at startup.
         """
-        self._partition.log.on_loss = self._schedule
+        self._partition.log.integrity.on_loss = self._schedule
         if self._partition.log.found_gaps:
             self._schedule()
 

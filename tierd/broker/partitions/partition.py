@@ -165,8 +165,8 @@ class Partition:
         deleted segment.
         """
         new_start = self.log.evict(local_start)
-        if self.log.on_loss is not None and any(stop <= new_start for _, stop in self.log.found_gaps):
-            self.log.on_loss()
+        if self.log.integrity.on_loss is not None and any(stop <= new_start for _, stop in self.log.found_gaps):
+            self.log.integrity.on_loss()
         return new_start
 
     async def validate_expiring(self, segments: Iterable[SegmentView]) -> bool:
@@ -178,7 +178,7 @@ class Partition:
             if self.is_gone:
                 break
             try:
-                self.log.settled(segment.base)
+                self.log.integrity.settled(segment.base)
             except RepairInProgress:
                 return False
             except TierdError, OSError:
@@ -214,7 +214,7 @@ class Partition:
         if was_held and self.log.uncut_start != reported.uncut_start:
             return True
         unblocked = reported.last_stable < reported.active_base and self.log.uploadable_end > reported.last_stable
-        closed = reported.active_base < self.log.sealed
+        closed = reported.active_base < self.log.durability.sealed
         return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
 
     @property

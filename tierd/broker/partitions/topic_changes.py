@@ -246,7 +246,7 @@ class LogStartUpdater:
         if not updates:
             return
         snapshot_jobs = [
-            job for partition, to in updates.items() if (job := partition.log.memory_below(to)) is not None
+            job for partition, to in updates.items() if (job := partition.log.durability.memory_below(to)) is not None
         ]
         move = directory.starts.move({partition.name: to for partition, to in updates.items()})
         durable = False

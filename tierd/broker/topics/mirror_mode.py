@@ -91,8 +91,8 @@ class MirroredLogs:
         Raise TierdError or OSError.
         """
         partition.source_start = source_start
-        if list_logged_gaps(partition) and partition.log.on_loss is not None:
-            partition.log.on_loss()
+        if list_logged_gaps(partition) and partition.log.integrity.on_loss is not None:
+            partition.log.integrity.on_loss()
         if (offset := self._find_refetch_start(partition, source_start)) is None:
             self._give_up_gaps(partition)
             return False
@@ -102,7 +102,7 @@ class MirroredLogs:
         if self._tier is not None and offset == partition.copied_to and has_no_predecessor:
             seed = await self._tier.seed(partition.id)  # its snapshot may have been lost with the segment
         has_changed = self._find_refetch_start(partition, source_start) != offset
-        if has_changed or not self._is_writable(partition) or partition.log.repairing:
+        if has_changed or not self._is_writable(partition) or partition.log.integrity.repairing:
             raise StorageFailed(f"{partition} cannot fetch its lost offsets again yet")
         if (corrupt_base := self._find_corrupt_base(partition, source_start)) is not None:
             self._replaced_bases[partition] = corrupt_base
@@ -115,8 +115,8 @@ class MirroredLogs:
         assert directory is not None
         directory.write_checkpoints()  # the old flushed offset must not apply to the new batches
         partition.notify_tierer(self._tier)
-        if splits_gap and partition.log.on_loss is not None:
-            partition.log.on_loss()  # the bucket has the rest of that gap
+        if splits_gap and partition.log.integrity.on_loss is not None:
+            partition.log.integrity.on_loss()  # the bucket has the rest of that gap
         if not awaits_remote_snapshot(partition):  # otherwise the next call does
             self._give_up_gaps(partition)
         return True
@@ -146,7 +146,7 @@ class MirroredLogs:
         if awaits_remote_snapshot(partition):
             raise RemoteUnavailable(f"{partition}: waiting for the bucket to show the open transactions at a gap")
         if gaps := list_refetchable_gaps(partition):
-            partition.log.judge_gaps(0, 0, gaps)
+            partition.log.integrity.judge_gaps(0, 0, gaps)
             log.error("offsets are lost", extra={"partition": str(partition), "gaps": gaps})
             partition.notify_tierer(self._tier)
             partition.wake()

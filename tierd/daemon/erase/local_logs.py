@@ -111,7 +111,7 @@ class LocalLogs:
         for partition, error in (await manager.log_starts.move(stops)).items():
             raise TierdError(f"cannot move the log start offset of {partition}: {error}") from error
         for partition, stop in stops.items():
-            while partition.log.compaction.running or partition.log.repairing:
+            while partition.log.compaction.running or partition.log.integrity.repairing:
                 await asyncio.sleep(_BUSY_POLL_S)
             if partition.is_gone:
                 continue

@@ -147,9 +147,9 @@ async def _confirm_brokers(rule, real, census, metadata):
     return disagreement if disagreement and _enforce(rule) else None
 
 
-async def _publish_losses(rule, real, scheduler, upload):
+async def _publish_losses(rule, real, committer, upload):
     if upload.view.lost and _enforce(rule):
-        await real(scheduler, upload)
+        await real(committer, upload)
 
 
 def _append_from_start(rule, real, appender, *words, **options):
@@ -267,7 +267,7 @@ RULES = {
         "tierd.mirror.compared_logs:LeaderLog", "_is_empty_response_final", _doubt_empty_response
     ),
     "mirror-census": wrapping("tierd.mirror.source:BrokerCensus", "find_disagreement", _confirm_brokers),
-    "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadScheduler", "_publish_losses", _publish_losses),
+    "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadCommitter", "_publish_losses", _publish_losses),
     "mirror-first-offset": wrapping("tierd.storage.log.mirror_appender:MirrorAppender", "append", _append_from_start),
     "mirror-listed-partitions": wrapping("tierd.daemon.mirroring", "_describe_topic", _describe_unlisted),
     "compacted-retention": decision("tierd.config.topic_precedence:TopicDefaults", "list_general_limits", otherwise=[]),

@@ -130,7 +130,7 @@ def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
         assert waiting is not None
         assert waiting.reason in ("retrying", "copying")
         assert caplog.text.count("upload failed") < harness.tierer.context.failures.failed_uploads
-        assert len(harness.tierer.scheduler.list_waiting_partitions()) == 1
+        assert len(harness.tierer.scheduler.planner.list_waiting_partitions()) == 1
         harness.store.before = lambda operation, key: None
         assert (await harness.copy()).outcome is CommandOutcome.DONE
 
@@ -184,7 +184,7 @@ def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is CommandOutcome.TIMEOUT, "a broken disk is not tried again at once"
         harness.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
-        assert not harness.tierer.scheduler.error(view.id)
+        assert not harness.tierer.scheduler.retries.error(view.id)
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=60_000, report=no_report)
         assert result.outcome is CommandOutcome.DONE
 
@@ -282,7 +282,7 @@ def test_holding_a_partition_waits_for_the_running_upload_and_starts_no_other(tm
         assert row.copied_to is not None  # the first upload was already in progress
         copied_to = row.copied_to
         assert copied_to < view.closed[-1].next_base
-        assert harness.tierer.scheduler.plan(view.id).segments == ()
+        assert harness.tierer.scheduler.planner.plan(view.id).segments == ()
         harness.tierer.partition_changed(replace(view, cleaning=False))
         await harness.copy()
         row = harness.catalog.partition(view.id)

@@ -64,9 +64,9 @@ class CopyCommand:
         """Return what `copy` would upload now. With *roll*, treat the active segments as closed."""
         if (refused := result_if_unclaimed(self._context.claim)) is not None:
             return refused
-        rows = []
+        planner, rows = self._scheduler.planner, []
         for view in self._context.views.values():
-            if segments := (*self._scheduler.repairs(view.id), *self._scheduler.plan(view.id, roll=roll).segments):
+            if segments := (*planner.repairs(view.id), *planner.plan(view.id, roll=roll).segments):
                 rows.append(planned_row(view, segments))
         return await self._reports.dry_run_result(rows, self._reports.unfinished(roll=roll))
 
@@ -82,8 +82,8 @@ class CopyCommand:
         if refused is not None:
             return refused
         if roll:
-            self._scheduler.end_compaction_waits()
-        initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
+            self._scheduler.planner.end_compaction_waits()
+        initial_failures = {part: self._scheduler.retries.failures(part) for part in self._context.views}
         initial_totals = replace(self._scheduler.totals)
         self._scheduler.retry_now()
         if not wait:
@@ -148,14 +148,15 @@ class CopyCommand:
     def _keeps_failing(self, part: PartitionId, initial_failures: int) -> bool:
         """Whether `copy` should give up on the partition. The backoff is long by then, so it does not await another
         attempt."""
-        failures = self._scheduler.failures(part)
-        return failures > initial_failures and (failures >= _MAX_ATTEMPTS or self._scheduler.needs_operator(part))
+        retries = self._scheduler.retries
+        failures = retries.failures(part)
+        return failures > initial_failures and (failures >= _MAX_ATTEMPTS or retries.needs_operator(part))
 
     def _timeout_outcome(self, backlog: CopyBacklog, detail: str) -> tuple[CommandOutcome, str]:
         """Return UNAVAILABLE if an unreachable bucket explains the timeout for all remaining work, otherwise
         TIMEOUT."""
         busy = backlog.refresh()
-        errors = [self._scheduler.error(part) for part in busy]
+        errors = [self._scheduler.retries.error(part) for part in busy]
         unavailable = next((error for error in errors if isinstance(error, RemoteUnavailable)), None)
         if unavailable is not None and all(isinstance(error, RemoteUnavailable) for error in errors):
             return CommandOutcome.UNAVAILABLE, f"{detail}: {unavailable}"
@@ -166,7 +167,7 @@ class CopyCommand:
         return CommandOutcome.TIMEOUT, detail
 
     def _failure_outcome(self, part: PartitionId) -> tuple[CommandOutcome, str]:
-        error = self._scheduler.error(part)
+        error = self._scheduler.retries.error(part)
         return outcome_of(error), printable(str(error))
 
     def _report_progress(self, backlog: CopyBacklog, initial_totals: UploadTotals, report: ProgressCallback) -> None:
@@ -222,7 +223,7 @@ class CopyBacklog:
 
     def is_awaited(self, part: PartitionId) -> bool:
         """Return whether the partition's next segment to upload was closed before the command."""
-        uncopied = self._scheduler.uncopied(part)
+        uncopied = self._scheduler.planner.uncopied(part)
         return bool(uncopied) and uncopied[0].base < self._ends.get(part, 0)
 
     async def wait(self) -> None:
@@ -251,10 +252,10 @@ class CopyBacklog:
         """Return the number and the size of the partition's planned segments, or None if it is not busy."""
         if part not in self._views:
             return None
-        plan = self._scheduler.plan(part)
+        plan = self._scheduler.planner.plan(part)
         is_transient = plan.waiting is not None and plan.waiting.reason in _TRANSIENT_REASONS
-        expected = self._scheduler.uncopied(part) if is_transient else plan.segments
-        if (expected and expected[0].base < self._ends.get(part, 0)) or self._scheduler.repairs(part):
+        expected = self._scheduler.planner.uncopied(part) if is_transient else plan.segments
+        if (expected and expected[0].base < self._ends.get(part, 0)) or self._scheduler.planner.repairs(part):
             return len(plan.segments), sum(segment.size_bytes for segment in plan.segments)
         return None
 
@@ -302,9 +303,9 @@ class BacklogReports:
         """
         rows = []
         for part, view in self._context.views.items():
-            waiting = self._scheduler.waiting(part)
+            waiting = self._scheduler.planner.waiting(part)
             if roll and waiting is not None and waiting.reason in (WaitReason.UNCLEANED, WaitReason.CLEANING):
-                waiting = self._scheduler.plan(part, roll=True).waiting
+                waiting = self._scheduler.planner.plan(part, roll=True).waiting
             if waiting is None or not self._leaves_work(view, waiting):
                 waiting = self.find_local_loss(view)
             if waiting is not None:
@@ -314,7 +315,8 @@ class BacklogReports:
     def _leaves_work(self, view: PartitionView, waiting: Waiting) -> bool:
         if waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
             return False
-        return waiting.reason in (WaitReason.LOST, WaitReason.PURGE_CHECK) or bool(self._scheduler.uncopied(view.id))
+        planner = self._scheduler.planner
+        return waiting.reason in (WaitReason.LOST, WaitReason.PURGE_CHECK) or bool(planner.uncopied(view.id))
 
     def find_local_loss(self, view: PartitionView) -> Waiting | None:
         """Describe the first offsets that tierd's own log lost before their upload, unless that loss is accepted."""

@@ -30,7 +30,7 @@ async def partition_statuses(
     """Return the upload status of each partition. *retention_wait* is what holds back retention in all of them."""
     rows = []
     for row in context.catalog.partitions():
-        waiting = scheduler.waiting(row.part) if row.part in context.views else None
+        waiting = scheduler.planner.waiting(row.part) if row.part in context.views else None
         oldest_ms = _oldest_age_ms(context, scheduler, row.part)
         rows.append(
             RemoteStatus(
@@ -51,7 +51,7 @@ def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: Par
     view = context.views.get(part)
     if view is None or not view.settings.remote_storage_enable:
         return None
-    closed = next((segment for segment in scheduler.uncopied(part) if not is_early(segment)), None)
+    closed = next((segment for segment in scheduler.planner.uncopied(part) if not is_early(segment)), None)
     if closed is None:
         since_ms = view.active_append_ms
     elif view.is_external:
@@ -74,7 +74,7 @@ def status_notes(context: TiererContext, scheduler: UploadScheduler, disk_space:
     for part, view in context.views.items():
         segments = waiting.setdefault(view.directory.parent, [])
         if view.settings.remote_storage_enable and disk_space.is_low(view.directory.parent):
-            segments += [(str(view.name), entry) for entry in scheduler.uncopied(part)]
+            segments += [(str(view.name), entry) for entry in scheduler.planner.uncopied(part)]
     can_evict = context.held and not context.outages.is_active
     disk_notes = [disk_space.status_note(path, backlog, can_evict=can_evict) for path, backlog in waiting.items()]
     paused = None if context.paused is None else str(context.paused)

@@ -292,7 +292,14 @@ class WatchTierer(BaseTierer):
         first_start = self.pin_manager.pins.first_starts.of(part)
         choose_log_start = self.leadership.scope.choose_log_start
         return GapFiller(
-            self.context, resources, self.scheduler.count_upload, choose_log_start, name, part, kafka_log, first_start
+            self.context,
+            resources,
+            self.scheduler.totals.count_upload,
+            choose_log_start,
+            name,
+            part,
+            kafka_log,
+            first_start,
         )
 
     async def _report_progress(self) -> None:
@@ -302,7 +309,8 @@ class WatchTierer(BaseTierer):
 
     def _waiting_segments(self) -> dict[PartitionId, Sequence[SegmentView]]:
         """Return the closed segments that are not uploaded yet, for the partitions that have any."""
-        pending = ((part, list(filterfalse(is_early, self.scheduler.uncopied(part)))) for part in self._with_segments)
+        planner = self.scheduler.planner
+        pending = ((part, list(filterfalse(is_early, planner.uncopied(part)))) for part in self._with_segments)
         return {part: segments for part, segments in pending if segments}
 
     def _on_view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
@@ -344,8 +352,8 @@ class WatchTierer(BaseTierer):
 
     def _is_failing(self, part: PartitionId) -> bool:
         """Whether the partition's last upload attempt failed, or its current one gets no response."""
-        waiting = self.scheduler.waiting(part)
-        return self.scheduler.failures(part) > 0 or (waiting is not None and waiting.reason is WaitReason.HUNG)
+        waiting = self.scheduler.planner.waiting(part)
+        return self.scheduler.retries.failures(part) > 0 or (waiting is not None and waiting.reason is WaitReason.HUNG)
 
     def _on_uploaded(self, part: PartitionId) -> None:
         """Refresh the view at once, so that the segment after a slice or a gap becomes eligible."""

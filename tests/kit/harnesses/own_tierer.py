@@ -104,7 +104,9 @@ class TiererHarness:
     async def copy_only(self) -> None:
         """Upload the segments, without writing heads or topic files."""
         self.tierer.scheduler.retry_now()
-        await self.local.until(lambda: not any(self.tierer.scheduler.uncopied(part) for part in self.local.views))
+        await self.local.until(
+            lambda: not any(self.tierer.scheduler.planner.uncopied(part) for part in self.local.views)
+        )
 
     def objects(self) -> set[str]:
         return {info.key for info in self.store.list(self.keys.prefix) if "/tierd/" not in f"/{info.key}"}

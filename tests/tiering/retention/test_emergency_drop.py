@@ -102,7 +102,7 @@ def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] |
         else:
             harness.store.after = after
         harness.local.set(view.id, recovery_point=view.active_base)
-        while harness.tierer.scheduler.error(view.id) is None:
+        while harness.tierer.scheduler.retries.error(view.id) is None:
             await asyncio.sleep(0)
         harness.store.before = _unavailable
         await work(harness, harness.local.views[view.id], disk)

@@ -78,7 +78,7 @@ def test_pending_claim_shows_the_last_error(tmp_path, error):
             assert claim.state is ClaimState.PENDING
             assert str(error) in claim.detail
             assert str(error) in (await harness.copy()).detail
-            assert str(error) in harness.tierer.scheduler.waiting(view.id).detail
+            assert str(error) in harness.tierer.scheduler.planner.waiting(view.id).detail
             fail_all(harness, RemoteUnavailable("a later error"))
             await until_claim(harness, lambda claim: "a later error" in claim.detail)
 

@@ -231,11 +231,11 @@ def test_upload_that_fails_before_a_move_is_known_continues_at_once(tmp_path: Pa
         moved, uploads = view.directory.rename(tmp_path / "t-0"), harness.tierer.scheduler
         harness.local.set(view.id, cleaning=False)
         await uploads.wait_until_idle(view.id)
-        assert isinstance(uploads.error(view.id), FileNotFoundError)
+        assert isinstance(uploads.retries.error(view.id), FileNotFoundError)
         harness.local.set(view.id, directory=moved)
-        assert uploads.error(view.id) is None
+        assert uploads.retries.error(view.id) is None
         await uploads.wait_until_idle(view.id)
-        assert not uploads.uncopied(view.id)
+        assert not uploads.planner.uncopied(view.id)
 
     run_with_tierer(tmp_path, work)
 

@@ -104,7 +104,7 @@ async def test_waiting_slice_does_not_change_the_age_of_closed_segments(watched)
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
     await watched.tierer.leadership.wait_for_slices()
-    assert watched.tierer.scheduler.uncopied(watched.part)
+    assert watched.tierer.scheduler.planner.uncopied(watched.part)
     row = await watched.status()
     assert (row.oldest_unarchived_ms, row.oldest_uncopied_ms) == (MAX_AGE_MS, None)
 
@@ -175,7 +175,7 @@ async def test_slice_with_an_unknown_outcome_is_not_overlapped_by_its_closed_seg
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
     await watched.wait_for_upload_attempt()
-    assert watched.tierer.scheduler.error(watched.part) is not None
+    assert watched.tierer.scheduler.retries.error(watched.part) is not None
     watched.replica.append(2)
     watched.replica.roll()
     watched.report_ends()
@@ -201,7 +201,7 @@ async def test_truncation_during_an_upload_prevents_its_commit(watched):
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
     await watched.wait_for_upload_attempt()
-    assert watched.tierer.scheduler.error(watched.part) is not None
+    assert watched.tierer.scheduler.retries.error(watched.part) is not None
     assert watched.spans == []
     await watched.commit(MAX_AGE_MS)
     assert watched.archived_log == watched.replica.log

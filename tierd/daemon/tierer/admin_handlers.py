@@ -110,7 +110,8 @@ def _count_waiting(tierer: BaseTierer, outage: Outage) -> Outage:
     """Count the partitions that have a segment to upload, or that watch mode cannot take over during *outage*."""
     unarchived = (row for row in tierer.context.failures.current() if row.operation is Operation.ARCHIVE)
     waiting = {row.where for row in unarchived if row.partition is not None and row.awaits_bucket}
-    return replace(outage, waiting_partitions=len(waiting | set(map(str, tierer.scheduler.list_waiting_partitions()))))
+    waiting.update(map(str, tierer.scheduler.planner.list_waiting_partitions()))
+    return replace(outage, waiting_partitions=len(waiting))
 
 
 async def _send_status(tierer: BaseTierer, call: Call) -> None:
@@ -135,8 +136,8 @@ def explain_partition(
         raise UsageError("the upload state of this partition is not known yet; try again shortly")
     waiting = None
     if view is not None:
-        waiting = tierer.scheduler.waiting(part)
-        upload = explain_upload(view, waiting, tierer.scheduler.uncopied(part))
+        waiting = tierer.scheduler.planner.waiting(part)
+        upload = explain_upload(view, waiting, tierer.scheduler.planner.uncopied(part))
         copy = _add_dropped_note(describe_dropped(context, part), upload)
     local, remote = explain_retention(
         catalog,

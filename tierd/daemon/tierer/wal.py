@@ -120,5 +120,5 @@ def register_wal_handlers(rpc: RpcPeer, writer: WalWriter, scheduler: UploadSche
         open_wal.handled_by(lambda: writer.open(_CutterProxy(rpc))),
         stage_updates.handled_by(assembler.stage),
         write_cut.handled_by(lambda *arguments: writer.write(assembler.assemble(*arguments))),
-        select_uploading.handled_by(lambda parts: tuple(filter(scheduler.is_progressing, parts))),
+        select_uploading.handled_by(lambda parts: tuple(filter(scheduler.planner.is_progressing, parts))),
     )

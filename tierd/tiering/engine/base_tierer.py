@@ -185,7 +185,7 @@ class BaseTierer:
             if views[part].settings.compacted and not views[part].is_external:
                 by_directory.setdefault(views[part].directory.parent, []).append(part)
         for directory, parts in by_directory.items():
-            backlog = [segment for part in parts for segment in self.scheduler.uncopied(part)]
+            backlog = [segment for part in parts for segment in self.scheduler.planner.uncopied(part)]
             if self.disk_space.is_backlog_urgent(directory, backlog, self.context.options.disk_reserve_bytes):
                 for part in parts:
                     self.scheduler.end_compaction_wait(part)
@@ -255,7 +255,7 @@ class BaseTierer:
         """
         context = self.context
         tiered = [part for part, view in context.views.items() if view.settings.remote_storage_enable]
-        waiting = [segment for part in tiered for segment in self.scheduler.uncopied(part)]
+        waiting = [segment for part in tiered for segment in self.scheduler.planner.uncopied(part)]
         size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.scheduler.in_progress
         # The lock keeps the pause file and the in-memory state consistent under concurrent requests.
         async with self._pause_lock:

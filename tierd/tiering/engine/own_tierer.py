@@ -209,7 +209,7 @@ class OwnTierer(BaseTierer):
 
     def _schedule_repair(self, part: PartitionId) -> None:
         super()._schedule_repair(part)
-        if self.scheduler.list_unrepairable(part):
+        if self.scheduler.planner.list_unrepairable(part):
             self._spawn(self.wal_repair.repair(part))
 
     # --- startup ------------------------------------------------------------------------------------------------------

@@ -253,7 +253,7 @@ class GapManager:
         """Raise UsageError if the acceptance would discard an intact copy."""
         sources = {(loss.base, loss.next_base): "the write-ahead log" for loss in await self.list_logged(part)}
         if part in self._context.views:
-            local = self._scheduler.repairs(part, as_if_resumed=True)
+            local = self._scheduler.planner.repairs(part, as_if_resumed=True)
             sources |= {(segment.base, segment.next_base): "local disk" for segment in local}
         for lost in missing:
             if (source := sources.get((lost.start, lost.stop))) is not None:

@@ -208,7 +208,7 @@ class EmergencyDropper:
 
     def _droppable(self, view: PartitionView) -> Sequence[SegmentView]:
         """Return the segments that are ready for upload, unless an upload is running or an older segment must stay."""
-        ready = self._scheduler.queued_segments(view.id)
+        ready = self._scheduler.planner.queued_segments(view.id)
         begins_with_oldest = bool(ready) and view.closed[0] == ready[0]
         return ready if begins_with_oldest else ()
 
@@ -232,7 +232,7 @@ class EmergencyDropper:
 
     def _describe_drop(self, part: PartitionId) -> str:
         reason = f"dropped before upload because free disk space fell below {show_bytes(self.limit_bytes or 0)}"
-        error = self._scheduler.error(part)
+        error = self._scheduler.retries.error(part)
         return reason if error is None else f"{reason}; the upload had failed: {error}"
 
     async def _evict(self, eviction: _Eviction) -> None:

@@ -85,7 +85,7 @@ class MirrorReportWriter(NodeReportWriter):
         now_ms, tiered = context.clock.now_ms(), [v for v in views.values() if v.settings.remote_storage_enable]
         points = await self._collect_points({view.id: view.name.topic for view in tiered})
         tiered = [view for view in tiered if view.id in views]  # a topic may have been retired meanwhile
-        waiting = [segment for view in tiered if view.closed for segment in self._scheduler.uncopied(view.id)]
+        waiting = [segment for view in tiered if view.closed for segment in self._scheduler.planner.uncopied(view.id)]
         followed = {view.id: view.name.topic for view in tiered}
         times = find_latest_times(points)
         wal = self.wal.report(times)
@@ -128,7 +128,7 @@ class MirrorReportWriter(NodeReportWriter):
         archived_ms = self._history.last_time_at(part, find_archived_end(self.context.catalog, part))
         would_advance = self._history.last_time_at(part, view.log_end) != archived_ms
         in_source = None if would_advance else self.source.explain_wait(part)
-        return in_source or self._scheduler.waiting(part)
+        return in_source or self._scheduler.planner.waiting(part)
 
     def _iter_unarchived_since(self, points_ms: Mapping[PartitionId, int]) -> Iterator[int]:
         """Records that may not even be fetched are at most as old as their partition's recovery point."""

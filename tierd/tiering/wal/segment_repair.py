@@ -69,7 +69,7 @@ class WalSegmentRepair:
 
     async def repair(self, part: PartitionId) -> None:
         """Make one attempt for each lost segment. The partition's next retention check makes another."""
-        if part in self._scheduled or not self.scheduler.can_upload(part):
+        if part in self._scheduled or not self.scheduler.planner.can_upload(part):
             return
         self._scheduled.add(part)
         try:
@@ -86,8 +86,8 @@ class WalSegmentRepair:
 
     def _list_candidates(self, part: PartitionId) -> list[LostSegment]:
         """A segment with offsets that were lost, erased or accepted as lost differs from what was logged."""
-        catalog = self.context.catalog
-        losses = [loss for loss in self.scheduler.list_unrepairable(part) if loss.segment_id not in self._unusable]
+        catalog, planner = self.context.catalog, self.scheduler.planner
+        losses = [loss for loss in planner.list_unrepairable(part) if loss.segment_id not in self._unusable]
         erased = (0, catalog.erased.of(part))
         removed = [erased, *catalog.never_uploaded.spans(part), *list_accepted_gaps(catalog, part)]
         return [loss for loss in losses if not intersect(removed, loss.base, loss.next_base)]
@@ -120,7 +120,7 @@ class WalSegmentRepair:
         """Return whether *segment* is fit to replace a lost one, even if this attempt has failed."""
         context = self.context
         source = view_converted(segment, leader_epoch=context.claim.epoch, now_ms=context.clock.now_ms())
-        if not self.scheduler.replaces_lost(source):
+        if not self.scheduler.planner.replaces_lost(source):
             return False
         for span in segment.hidden:
             await context.unverified.record(segment.topic, segment.part, *span, UnverifiedReason.TRANSACTION_OUTCOME)

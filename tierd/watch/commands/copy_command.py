@@ -45,7 +45,7 @@ class WatchCopy:
         result = await tierer.copy_command.plan_copy(roll=roll)
         left = {row.part: row for row in result.left}
         for part, view in tierer.context.views.items() if roll else ():
-            waiting = tierer.scheduler.waiting(part) if view.active_bytes else None
+            waiting = tierer.scheduler.planner.waiting(part) if view.active_bytes else None
             if waiting is not None and waiting.reason is WaitReason.OPEN_TRANSACTION:
                 left.setdefault(part, UnfinishedPartition(part, view.name.topic, view.active_base, waiting))
         return replace(result, left=tuple(left.values()))

@@ -205,7 +205,7 @@ class NodeReporter(NodeReportWriter):
         def explain(part: PartitionId) -> Waiting | None:
             if (error := self.pipeline.poller.error) is not None:
                 return Waiting(WaitReason.SOURCE, error)
-            return self.scheduler.waiting(part) if part in views else unacquired.get(part)
+            return self.scheduler.planner.waiting(part) if part in views else unacquired.get(part)
 
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led()}
         return list_waits(led, self._points, views, explain, self._started_ms, self.context.clock.now_ms())

@@ -71,71 +71,22 @@ class BrokerComponents:
         self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
         self.counters = Counters()
         self.clock_guard = ClockGuard(clock)
-        self.space_keeper = SpaceKeeper(
-            partitions, evict_bytes=_evict_bytes(settings), reserve_bytes=settings.disk_reserve_bytes
-        )
-        self.housekeeping = self._housekeeping()
-        self.wal = self._create_wal_cutter()
-        self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
-        self.commits = self.housekeeping.commits
-        self.bucket_commits = self._create_bucket_committer()
         self.read_threads = ThreadPoolExecutor(4, "reads")
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
-
-        self.users = CredentialStore(registry)
-        uploader = DeletionUploader(self.housekeeping, tier, None if self.wal is None else self.wal.sync)
-        self.topics = TopicManager(partitions, tier, clock, uploader)
-        self.mirrored_logs = MirroredLogs(
-            partitions, self.topics, tier, appended=self.housekeeping.appended, flush=self.housekeeping.flush
-        )
-        self.moves = LogDirMover(partitions, tier, self.commits)
-        self.delete_records = DeleteRecords(partitions, tier, uploader)
-        self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
-
-        self.remote_reads = None if tier is None else RemoteReadManager(tier, clock, self.counters)
-        self.audit = _audit(settings, clock)
-        self.authorizer = self._authorizer(registry)
-        self.quotas = ClientQuotaManager(
-            registry, clock, windows=settings.access.quota_windows, window_s=settings.access.quota_window_s
-        )
-        self.fetch_sessions = FetchSessionCache(clock, settings.fetch_session_slots, partitions.names)
-        self.fetch = FetchHandler(partitions, self.remote_reads, self.counters, self.authorizer, self.fetch_sessions)
-
-        self.topic_ids = BrokerTopicLookup(partitions)
-        self.offsets = self._internal(OFFSETS_TOPIC, settings.offsets_topic_partitions)
         self._legacy_values = any(directory.zookeeper_mode for directory in partitions.directories)
-        self.coordinator = GroupCoordinator(
-            self.offsets, clock, limits=_group_limits(settings), legacy_values=self._legacy_values
+        self._build_maintenance()
+        self._build_topics(worker)
+        self._build_access_control(registry)
+        self._build_fetch()
+        self._build_groups(registry, backup_tier)
+        self._build_transactions(registry)
+        self._build_produce(validator)
+
+    def _build_maintenance(self) -> None:
+        self.space_keeper = SpaceKeeper(
+            self.partitions, evict_bytes=_evict_bytes(self.settings), reserve_bytes=self.settings.disk_reserve_bytes
         )
-        self.consumer_groups = ConsumerGroupManager(self.coordinator, self.topic_ids)
-        self.expiry = self._expiry()
-        self.exports = () if backup_tier is None else self._exports(registry, backup_tier)
-
-        self.producer_ids = ProducerIdManager(registry, clock, lambda: partitions.largest_producer_id)
-        self.marker_tracker = self._create_marker_tracker()
-        self.markers = self._markers()
-        state_log = self._internal(TRANSACTIONS_TOPIC, settings.transactions.topic_partitions)
-        self.transactions = self._transactions(state_log)
-        self.transaction_recovery = TransactionRecovery(
-            partitions, state_log, self.markers, self.transactions, self.producer_ids
-        )
-
-        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(validator or ThreadValidator())
-        self.disk_throttle = DiskThrottle(
-            partitions.data_dirs,
-            clock,
-            settings.disk_slow_bytes,
-            settings.disk_reserve_bytes,
-            is_default=settings.is_disk_slow_default,
-        )
-        self.produce = self._produce()
-
-    def set_disk_thresholds(self, settings: Settings) -> None:
-        self.space_keeper.evict_bytes = _evict_bytes(settings)
-        self.disk_throttle.set_limit(settings.disk_slow_bytes, is_default=settings.is_disk_slow_default)
-
-    def _housekeeping(self) -> Housekeeping:
-        return Housekeeping(
+        self.housekeeping = Housekeeping(
             self.partitions,
             self.tier,
             self._clock,
@@ -145,6 +96,96 @@ class BrokerComponents:
             retention_check_ms=self.settings.retention_check_ms,
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
+        self.wal = self._create_wal_cutter()
+        self.segment_repairer = SegmentRepairer(self.partitions, self.tier, self.housekeeping.fail)
+        self.commits = self.housekeeping.commits
+        self.bucket_commits = self._create_bucket_committer()
+
+    def _build_topics(self, worker: Worker | None) -> None:
+        uploader = DeletionUploader(self.housekeeping, self.tier, None if self.wal is None else self.wal.sync)
+        self.topics = TopicManager(self.partitions, self.tier, self._clock, uploader)
+        self.mirrored_logs = MirroredLogs(
+            self.partitions, self.topics, self.tier, appended=self.housekeeping.appended, flush=self.housekeeping.flush
+        )
+        self.moves = LogDirMover(self.partitions, self.tier, self.commits)
+        self.delete_records = DeleteRecords(self.partitions, self.tier, uploader)
+        self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
+
+    def _build_access_control(self, registry: Registry) -> None:
+        self.users = CredentialStore(registry)
+        self.audit = _audit(self.settings, self._clock)
+        self.authorizer = self._authorizer(registry)
+        self.quotas = ClientQuotaManager(
+            registry,
+            self._clock,
+            windows=self.settings.access.quota_windows,
+            window_s=self.settings.access.quota_window_s,
+        )
+
+    def _build_fetch(self) -> None:
+        self.remote_reads = None if self.tier is None else RemoteReadManager(self.tier, self._clock, self.counters)
+        self.fetch_sessions = FetchSessionCache(self._clock, self.settings.fetch_session_slots, self.partitions.names)
+        self.fetch = FetchHandler(
+            self.partitions, self.remote_reads, self.counters, self.authorizer, self.fetch_sessions
+        )
+
+    def _build_groups(self, registry: Registry, backup_tier: MetadataBackupTier | None) -> None:
+        self.topic_ids = BrokerTopicLookup(self.partitions)
+        self.offsets = self._internal(OFFSETS_TOPIC, self.settings.offsets_topic_partitions)
+        self.coordinator = GroupCoordinator(
+            self.offsets, self._clock, limits=_group_limits(self.settings), legacy_values=self._legacy_values
+        )
+        self.consumer_groups = ConsumerGroupManager(self.coordinator, self.topic_ids)
+        self.expiry = OffsetExpiration(
+            self.coordinator,
+            self.clock_guard,
+            retention_ms=self.settings.groups.retention_minutes * 60_000,
+            every_ms=self.settings.groups.expiry_check_ms,
+        )
+        self.exports = () if backup_tier is None else self._exports(registry, backup_tier)
+
+    def _build_transactions(self, registry: Registry) -> None:
+        self.producer_ids = ProducerIdManager(registry, self._clock, lambda: self.partitions.largest_producer_id)
+        self.marker_tracker = self._create_marker_tracker()
+        self.markers = MarkerWriter(
+            self.partitions,
+            self._clock,
+            self.commits,
+            TransactionalOffsets(self.coordinator),
+            appended=self.housekeeping.appended,
+            tracker=self.marker_tracker,
+        )
+        state_log = self._internal(TRANSACTIONS_TOPIC, self.settings.transactions.topic_partitions)
+        self.transactions = self._transactions(state_log)
+        self.transaction_recovery = TransactionRecovery(
+            self.partitions, state_log, self.markers, self.transactions, self.producer_ids
+        )
+
+    def _build_produce(self, validator: BatchValidator | None) -> None:
+        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(validator or ThreadValidator())
+        self.disk_throttle = DiskThrottle(
+            self.partitions.data_dirs,
+            self._clock,
+            self.settings.disk_slow_bytes,
+            self.settings.disk_reserve_bytes,
+            is_default=self.settings.is_disk_slow_default,
+        )
+        self.produce = ProduceHandler(
+            self.partitions,
+            self._clock,
+            self.counters,
+            self.commits,
+            self.deferred_appends,
+            verifier=self.transactions,
+            bucket=self.bucket_commits,
+            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.produced),
+            authorizer=self.authorizer,
+            is_mirror=mode_of(self.settings).mirrors_cluster,
+        )
+
+    def set_disk_thresholds(self, settings: Settings) -> None:
+        self.space_keeper.evict_bytes = _evict_bytes(settings)
+        self.disk_throttle.set_limit(settings.disk_slow_bytes, is_default=settings.is_disk_slow_default)
 
     def _create_wal_cutter(self) -> WalCutter | None:
         interval_ms = self.settings.remote.wal_interval_ms
@@ -240,25 +281,6 @@ class BrokerComponents:
         topic = self.partitions.topic(OFFSETS_TOPIC)
         return {} if topic is None else {partition.id: partition.log.log_end for partition in topic.partitions.values()}
 
-    def _expiry(self) -> OffsetExpiration:
-        groups = self.settings.groups
-        return OffsetExpiration(
-            self.coordinator,
-            self.clock_guard,
-            retention_ms=groups.retention_minutes * 60_000,
-            every_ms=groups.expiry_check_ms,
-        )
-
-    def _markers(self) -> MarkerWriter:
-        return MarkerWriter(
-            self.partitions,
-            self._clock,
-            self.commits,
-            TransactionalOffsets(self.coordinator),
-            appended=self.housekeeping.appended,
-            tracker=self.marker_tracker,
-        )
-
     def _transactions(self, state_log: InternalTopic) -> TransactionCoordinator:
         config = self.settings.transactions
         bucket = self.bucket_commits
@@ -278,20 +300,6 @@ class BrokerComponents:
             ),
             legacy_values=self._legacy_values,
             on_fatal_error=self.housekeeping.fail,
-        )
-
-    def _produce(self) -> ProduceHandler:
-        return ProduceHandler(
-            self.partitions,
-            self._clock,
-            self.counters,
-            self.commits,
-            self.deferred_appends,
-            verifier=self.transactions,
-            bucket=self.bucket_commits,
-            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.produced),
-            authorizer=self.authorizer,
-            is_mirror=mode_of(self.settings).mirrors_cluster,
         )
 
     def _on_disk(self, name: TopicPartition) -> bool:

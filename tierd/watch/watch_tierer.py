@@ -123,6 +123,18 @@ class WatchTierer(BaseTierer):
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.context.failures.add_source(self.pipeline.topic_ends.list_failures)
+        self._build_cluster_maintenance(inventory)
+        catalog.reset_all()  # other brokers may have led these partitions since the last run
+        self._with_segments: set[PartitionId] = set()
+        self.context.views.subscribe(self._on_view_changed)
+        self._build_reports()
+        self.kafka_metadata = self._build_metadata_archiver()
+        self._tailed: tuple[PartitionId, ...] = ()
+        self._has_tailed = asyncio.Event()
+        self._upload_rate = UploadRate()
+
+    def _build_cluster_maintenance(self, inventory: BucketInventory) -> None:
+        """Replace the components of `BaseTierer` that must also cover the partitions of other nodes."""
         self.gaps: ClusterGaps = ClusterGaps(
             self.context,
             self.scheduler,
@@ -134,9 +146,8 @@ class WatchTierer(BaseTierer):
         self.rotation = WatchKeyRotation(self.context, inventory)
         self.notices = NoticeTracker(self.context, inventory)
         self.leadership.displaced.on_kept = self.notices.refresh
-        catalog.reset_all()  # other brokers may have led these partitions since the last run
-        self._with_segments: set[PartitionId] = set()
-        self.context.views.subscribe(self._on_view_changed)
+
+    def _build_reports(self) -> None:
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
         self.exclusions = TopicExclusions(self.context, self.pipeline.poller)
         self.unacquired = UnacquiredStatus(self.context, self.pipeline)
@@ -149,10 +160,6 @@ class WatchTierer(BaseTierer):
             self._waiting_segments,
             self.pin_space.warnings,
         )
-        self.kafka_metadata = self._build_metadata_archiver()
-        self._tailed: tuple[PartitionId, ...] = ()
-        self._has_tailed = asyncio.Event()
-        self._upload_rate = UploadRate()
 
     def _build_metadata_archiver(self) -> MetadataArchiver:
         context, watch = self.context, self.context.options.watch

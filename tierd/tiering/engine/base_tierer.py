@@ -94,24 +94,37 @@ class BaseTierer:
         self.context.clock_guard.restore(load_clock_record(options.state_dir / CLOCK))
         self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
         self._disk = disk or PosixDisk()
-        quarantine = Quarantine(options.state_dir / SET_ASIDE, self._disk)
-        self.publisher = MetadataPublisher(self.context, quarantine, local.tombstone_written)
+        self._build_uploads()
+        self._build_retention()
+        self.copy_command = CopyCommand(self.context, self.scheduler, self.publisher, self.presence)
+        self.evict_command = EvictCommand(self.context, self.scheduler, self.retention)
+        self._build_archive_maintenance()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._pause_lock = asyncio.Lock()
+        self.context.failures.add_source(self._retention_failures)
+        self.context.policies.on_change = self.context.views.apply_policy
+
+    def _build_uploads(self) -> None:
+        quarantine = Quarantine(self.context.options.state_dir / SET_ASIDE, self._disk)
+        self.publisher = MetadataPublisher(self.context, quarantine, self.context.local.tombstone_written)
         self.scheduler = UploadScheduler(
             self.context,
             self.publisher.ensure_head_current,
             self.publisher.store_topic_first,
             self._record_upload,
         )
-        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock)
         self.integrity = IntegrityChecker(self.context, self._schedule_repair)
         self.presence = PresenceCheck(self.context, self.publisher, self.integrity, self.scheduler)
+
+    def _build_retention(self) -> None:
+        self.disk_space = DiskSpaceMonitor(self.context.options.disk_evict_bytes, self.context.clock)
         self.retention = RetentionManager(
             self.context, self.publisher, self.integrity, self.scheduler.expedite, self.disk_space.is_low
         )
         self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
         self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
-        self.copy_command = CopyCommand(self.context, self.scheduler, self.publisher, self.presence)
-        self.evict_command = EvictCommand(self.context, self.scheduler, self.retention)
+
+    def _build_archive_maintenance(self) -> None:
         self.rotation = KeyRotation(self.context)
         self.gaps = GapManager(self.context, self.scheduler, self.publisher)
         self.notices = NoticeTracker(self.context)
@@ -122,10 +135,6 @@ class BaseTierer:
             self.retention.deleter.retry_refused,
         )
         self.verifier = ScheduledVerifier(self.context, self._disk, self.publisher, self.recheck_range)
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._pause_lock = asyncio.Lock()
-        self.context.failures.add_source(self._retention_failures)
-        self.context.policies.on_change = self.context.views.apply_policy
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         """Start the periodic jobs. Each of *extra_jobs* is given with its interval in milliseconds."""

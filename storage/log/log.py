@@ -26,7 +26,6 @@ from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.log.batch_validation import RecordValidator, check_batch, validate_records
 from tierd.storage.log.flush import LogDurability
 from tierd.storage.log.log_compaction import LogCompaction
-from tierd.storage.log.log_integrity import LogIntegrity
 from tierd.storage.log.remote_seed import SeedFiles, reset_log
 from tierd.storage.log.roll import AppendResult, apply_timestamp_type, must_roll, roll_segments, write_batch
 from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
@@ -51,6 +50,7 @@ from tierd.storage.view import (
     SegmentView,
     TimestampOffset,
 )
+lazy from tierd.storage.log.log_integrity import LogIntegrity
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ RECORDS = 1000
 
 @pytest.fixture(scope="module")
 def packages():
-    """A directory with the package, a later version of it in `later/`, and the source of PIP_RELEASE in `old/`."""
+    """A directory with the package, a later version of it in `later/`, and sources in `old/` and `new/`."""
     with TemporaryDirectory(prefix="tierd-deb-") as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -48,11 +48,12 @@ def packages():
         output_of("dpkg-deb", "--raw-extract", package, folder / "unpacked")
         control = folder / "unpacked/DEBIAN/control"
         control.write_text(control.read_text().replace(f"Version: {__version__}\n", f"Version: {__version__}+1\n"))
-        for child in ("later", "old"):
+        for child in ("later", "old", "new"):
             (folder / child).mkdir()
         output_of("dpkg-deb", "-Znone", "--build", folder / "unpacked", folder / "later")
-        output_of("git", "-C", REPOSITORY, "archive", "-o", folder / "old.tar", PIP_RELEASE)
-        output_of("tar", "-xf", folder / "old.tar", "-C", folder / "old")
+        for child, commit in (("old", PIP_RELEASE), ("new", "HEAD")):
+            output_of("git", "-C", REPOSITORY, "archive", "-o", folder / f"{child}.tar", commit)
+            output_of("tar", "-xf", folder / f"{child}.tar", "-C", folder / child)
         yield folder
 
 
@@ -178,8 +179,10 @@ def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run(f"seq {2 * RECORDS + 1} {3 * RECORDS} | kcat -P -b {host.address} -t orders; tierd copy --wait --roll")
     host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
 
+    host.run("cp -r new /tmp/same-release")
+    host.run("/opt/tierd/bin/pip install -c constraints.txt .", "/tmp/same-release")
     status = host.follow("start/install.md", "Switching from the package back to pip")
-    assert status.startswith("OK: tierd 0.3.0")
+    assert status.startswith(f"OK: tierd {__version__}")
     assert host.consume() == list(range(1, 4 * RECORDS + 1))
     host.run("tierd verify --deep; apt install ./tierd_*.deb")
 

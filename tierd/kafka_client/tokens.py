@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.parse import urlencode
-from urllib.request import Request, urlopen
 lazy from http.client import HTTPException
+lazy from urllib.request import Request, urlopen
 
 lazy import jwt
 

@@ -35,7 +35,7 @@ from tierd.storage.view import LogSlice
 
 # --- Sends the queries of the continuity check (continuity.py) to a partition's leader.
 # After a restart or an election, thousands of partitions are checked at once. Each check is written as if it were
-# alone, and this module combines the queries that wait at the same time into one request. That must not change any
+# alone, and the code below combines the queries that wait at the same time into one request. That must not change any
 # result. In particular, a partition that only found no space in a response is queried again, so that it does not appear
 # empty.
 #

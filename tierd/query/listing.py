@@ -325,8 +325,8 @@ def _describe(keys: Keys, key: HeadKey, end: int, head: HeadSummary | None) -> R
 
 # --- Adds the write-ahead log (WAL) to the reads and listings of an `ArchiveReader`. Blocking.
 # A read is first planned on the segments. Only if the selection can reach beyond them, it is planned again on a view in
-# which the WAL of its partitions has become segments (`archive/wal/view/`). The view keeps these in local files, so the
-# read does not depend on WAL objects that a running daemon deletes meanwhile.
+# which the WAL of its partitions has become segments (`reader/wal/view.py`). The view keeps these in local files, so
+# the read does not depend on WAL objects that a running daemon deletes meanwhile.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenedWal:
     inventory: BucketInventory | None = None

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 # --- Serves the topics that are found in a read-only bucket (archive mode). Event loop thread only.
 # These topics are in neither the topic database nor a data directory. Each partition is a remote-only log without
-# files, which is replaced when its remote state changes. Watch mode reuses this module with a different log factory.
+# files, which is replaced when its remote state changes. Watch mode reuses this with a different log factory.
 LogFactory = Callable[[ArchivedTopic, int, TopicSettings], Log]
 """Returns the log for a partition number. Called again whenever the partition changes."""
 

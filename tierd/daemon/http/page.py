@@ -5,11 +5,11 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from html import escape
 from importlib.resources import files
 from itertools import islice
 from typing import Any, Self
 from urllib.parse import urlencode
+lazy from html import escape
 
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode

@@ -1,4 +1,4 @@
-"""The Parquet format of an export. Only this module imports pyarrow."""
+"""The Parquet format of an export. Only this module imports pyarrow, which is optional."""
 
 import json
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,7 +14,7 @@ from tierd.query.records.events import SCHEMA_FIELDS, Decoded, RecordBlock
 from tierd.query.records.packed_records import Column, PackedRecords
 from tierd.storage.format.record_columns import Headers, RecordColumns
 
-# --- The Parquet format of an export. Only this module and `parquet_columns` import pyarrow, which is optional.
+# --- The encoder of a Parquet file.
 _ROW_GROUP_BYTES = 16 * MIB
 _BUFFER_BYTES = 4 * MIB
 """Makes the writes few, because each one has to wait for the GIL."""

@@ -271,7 +271,7 @@ class SegmentIndexer:
 # the batches in offset order. No I/O. `plan.py` explains the recovery.
 #
 # After lost offsets, a COMMIT marker must not expose the surviving part of a transaction to read_committed consumers.
-# Readers already hide the batches of a transaction that is open where a gap begins. This module hides those after the
+# Readers already hide the batches of a transaction that is open where a gap begins. `LogHistory` hides those after the
 # gap. It decides for each producer, at its first transactional batch or marker after the loss:
 #
 #     That is                                                         The transaction

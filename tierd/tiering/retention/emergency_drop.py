@@ -382,7 +382,7 @@ def _mib(size_bytes: int) -> str:
 
 # --- Frees space in a full bucket, which rejects all writes. See `manager.py` for the whole rule and its terms.
 # Normally a partition's head records the new log start offset before any segment is deleted, and startup claims the
-# bucket before it deletes anything. Both need a write, so a full bucket would stay full. This module skips those two
+# bucket before it deletes anything. Both need a write, so a full bucket would stay full. The code below skips those two
 # writes. It never deletes a segment that the limits retain, and deletes the others if all of the following holds:
 #
 # - The log start offset on disk has passed the segment, and `tierd.delete.delay.ms` has elapsed.

@@ -2,7 +2,7 @@
 
 The catalog says what was uploaded, but another client or a lifecycle rule may have deleted or replaced the objects
 since. A copy is *confirmed* if a recent listing shows all three objects with their sizes, and their ETags are unchanged
-or their checksums match (`core/object_check.py`). A copy that fails is recorded as a loss; the others are *intact*.
+or their checksums match (`verify/segment_check.py`). A copy that fails is recorded as a loss; the others are *intact*.
 
 An eviction takes these steps, and deletes nothing if one of them raises:
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import tierd
 from kit.harnesses.watched_replica import WatchedReplica
-from tierd.reader.catalog.catalog import Catalog
+from tierd.archive.catalog.catalog import Catalog
 from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.watch.commands.eraser import WatchEraser
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention

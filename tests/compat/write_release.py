@@ -76,8 +76,8 @@ SCENARIOS = {
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {
-    "remote/format": {"MAX_PAGE_ENTRIES": 2},
-    "tierd/recovery/replay": {"_HEADER_ENTRIES": 0, "_MAX_STORED_ENTRIES": 1, "_MIN_PARTITION_ENTRIES": 1},
+    "remote": {"MAX_PAGE_ENTRIES": 2},
+    "tierd": {"_HEADER_ENTRIES": 0, "_MAX_STORED_ENTRIES": 1, "_MIN_PARTITION_ENTRIES": 1},
 }
 """Constants that are changed for `MODES`, so that small fixtures have head pages and a summary of a replay."""
 

@@ -139,7 +139,7 @@ def test_new_host_continues_from_the_end_of_the_archive(
         assert "restored consumer group offsets from the bucket groups=2 offsets=2" in log_text
         assert second.status()["set_aside"] == 0
         assert not re.findall(
-            r"(?:warning|error) +(?:storage|broker)\.(?!groups.offset_restore: lowered).*", log_text
+            r"(?:warning|error) +(?:storage|broker)\.(?!groups.offset_backup: lowered).*", log_text
         ), "nothing was lost on this disk"
         assert daemon_ops.topics(second) >= {"t", "empty"}
         assert "gone" not in daemon_ops.topics(second)

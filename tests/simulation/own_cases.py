@@ -571,10 +571,10 @@ def scheduled_index_reports_a_failure_and_recovers(case):
     case.a.stop()
     case.a.settings = {**case.a.settings, "remote.index.topics": "t", "remote.index.interval.ms": 5_000}
     case.start(case.a)
-    for stored, failures, objects in ((raw[:-1] + b"?", ["key_index"], 0), (raw, [], 1)):
-        case.bucket.store.keep(key, stored, metadata)
-        case.ledger.monitor.note_deleted_segments()
-        kernel.sleep(15)
+    case.bucket.store.keep(key, raw[:-1] + b"?", metadata)
+    case.ledger.monitor.note_deleted_segments()
+    for failures, objects in ((["key_index"], 0), ([], 1)):  # in between, the segment is repaired from the WAL
+        kernel.sleep(8)
         assert [row["operation"] for row in case.a.observe()["failures"]] == failures
         assert len(case.bucket.keys(".keys")) == objects
     case.checker.check_snapshot()

@@ -32,11 +32,11 @@ class Broker(Protocol):
 
 
 def until[Answer](what: str, probe: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
-    """Poll *probe* and return its first result that is neither None nor False."""
+    """Poll *probe* and return its first result that is not None, False or an empty list."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
         answer = probe()
-        if answer is not None and answer is not False:
+        if answer is not None and answer is not False and not (isinstance(answer, list) and not answer):
             return answer
         Event().wait(_PAUSE_S)
     raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")

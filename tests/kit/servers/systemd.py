@@ -80,7 +80,7 @@ def running(shared: Path | None = None) -> Iterator[Systemd]:
     outer = subprocess.Popen(["unshare", *NAMESPACES, "sh", "-c", BEGIN, "sh", str(shared or "")])
     try:
         children = Path(f"/proc/{outer.pid}/task/{outer.pid}/children")
-        first = int(daemon_ops.until("systemd starts", lambda: children.read_text().split() or None)[0])
+        first = int(daemon_ops.until("systemd starts", lambda: children.read_text().split())[0])
         systemd = Systemd(first)
         daemon_ops.until("systemd listens", lambda: (systemd.root / "run/systemd/private").exists())
         yield systemd

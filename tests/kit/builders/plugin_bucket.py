@@ -39,6 +39,8 @@ class PartitionBuilder:
     append_ms: dict[int, int] = field(default_factory=dict)
     """The time of the last append of each segment, by its end offset."""
     epochs: list[EpochEntry] = field(default_factory=lambda: [EpochEntry(EPOCH, 0)])
+    has_snapshots: bool = True
+    """Old releases of the plugin stored no producer snapshots."""
 
     @property
     def epoch(self) -> int:
@@ -122,7 +124,7 @@ class PartitionBuilder:
         files = IndexFiles(
             offset=plain.offset,
             timestamp=plain.timestamp,
-            producer_snapshot=encode_snapshot(producers.entries()),
+            producer_snapshot=encode_snapshot(producers.entries()) if self.has_snapshots else b"",
             leader_epoch=encode_epochs(epochs),
             transaction=encode_txn_index(aborted) if aborted else None,
         )

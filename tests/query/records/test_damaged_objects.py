@@ -201,6 +201,32 @@ def test_transaction_that_ends_in_an_unreadable_last_segment_does_not_seem_open(
     assert (len(records), missing) == (1, [(1, 4, "corrupt")])
 
 
+def abort_without_snapshots():
+    """Offset 1 is aborted at offset 3."""
+    log = PartitionBuilder("t", has_snapshots=False)
+    log.data(T0_MS)
+    log.data(T0_MS, producer=(7, 0))
+    log.data(T0_MS)
+    log.marker(T0_MS, (7, 0), abort=True)
+    log.data(T0_MS)
+    return log
+
+
+def test_abort_after_a_gap_is_found_without_producer_snapshots(tmp_path):
+    with open_reader(bucket_of([(abort_without_snapshots(), [(0, 2), (3, 5)])]), tmp_path) as archive:
+        records, missing = read_all(archive, "t")
+    assert (len(records), missing) == (2, [(2, 3, "gap")])
+
+
+def test_unreadable_later_index_makes_outcomes_unknown_without_producer_snapshots(tmp_path):
+    bucket = bucket_of([(abort_without_snapshots(), [(0, 2), (2, 5)])])
+    key = key_of(bucket.store, 2, ".indexes")
+    put(bucket.store, key, b"\xff" * len(bucket.store.get(key)))
+    with open_reader(bucket, tmp_path) as archive:
+        records, missing = read_all(archive, "t")
+    assert (len(records), missing) == (3, [(1, 2, "corrupt")])
+
+
 @pytest.mark.parametrize(("base", "expected"), [(0, (0, 10, "gap")), (30, (30, None, "corrupt"))])
 @pytest.mark.parametrize("has_head", [False, True])
 def test_corrupt_manifest_at_either_end_is_reported(tmp_path, base, expected, has_head):

@@ -11,6 +11,7 @@ import pytest
 from kit.builders.competing_segments import PART, TOPIC_ID
 from kit.builders.paged_partition import (
     HISTORY,
+    PAGE_ENTRIES,
     build_paged_partition,
     open_remote_reader,
     read_offsets,
@@ -114,6 +115,22 @@ def test_reads_near_a_lost_segment_wait_for_a_scan_and_do_not_skip_it(tmp_path, 
     asyncio.run(work())
     assert [(gap.start, gap.stop) for gap in scan(inventory).awaited] == [(24, 26)]
     assert catalog.is_loaded(PART)
+
+
+def test_corrupt_snapshot_before_an_unloaded_page_does_not_fail_earlier_reads(tmp_path, catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    key = log.key(entries[PAGE_ENTRIES - 1], ObjectKind.INDEXES)
+    garbage = b"\xff" * len(log.bucket.store.get(key))
+    log.bucket.store.put(key, garbage, crc32c=crc32c(garbage))
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory)
+
+    async def work():
+        pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
+        async with open_remote_reader(log.bucket, catalog, pages, tmp_path / "cache") as reader:
+            assert await read_offsets(reader, 0, 4) == [0, 1, 2, 3]
+
+    asyncio.run(work())
 
 
 def test_lost_page_leaves_the_head_in_force(monkeypatch):

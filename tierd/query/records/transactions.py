@@ -1,15 +1,15 @@
 """Decides which transactional batches of a partition a read_committed consumer gets. Blocking.
 
-An abort is recorded in the transaction index of the segment that has its marker, which may be many segments later.
-Later indexes are therefore read until an entry shows that no earlier transaction was still open, as Kafka does. If a
-gap, an unreadable index or the end of the log comes first, a producer snapshot shows which outcomes are unknown.
-The segments after a window are loaded only if the snapshot at its end has such a transaction open.
+It runs an `AbortSearch` for each segment. If a gap, an unreadable index or the end of the log comes first, the producer
+snapshot before that shows which outcomes are unknown. Without a snapshot, the search continues after a gap, and an
+unreadable index makes every outcome unknown. The segments after a window are loaded only if the search needs them.
 """
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -22,12 +22,12 @@ from tierd.reader.catalog.schema import CatalogSegment
 from tierd.reader.inventory.segment_list import SegmentWindow, TimeBounds
 from tierd.reader.key_index import ExcludedRanges
 from tierd.reader.segments.transactions import (
+    AbortSearch,
     TransactionOutcome,
     list_open,
     outcome_of,
     read_aborted,
     read_producers,
-    select_aborts,
 )
 from tierd.remote.errors import NotFound
 from tierd.remote.format.heads import ALL_OFFSETS
@@ -50,7 +50,7 @@ class SegmentOutcomes:
     gap_start: int | None = None
     """Set if those transactions are open at a gap, as opposed to an unreadable index or the end of the log."""
     error: TierdError | None = None
-    """Set if the segment's own indexes cannot be read, which makes every outcome unknown."""
+    """Set if an unreadable index makes every outcome unknown."""
 
     def of(self, producer_id: int, offset: int) -> TransactionOutcome:
         if self.error is not None:
@@ -70,15 +70,6 @@ class SegmentOutcomes:
         firsts = (first for producer, first in self.unknown_from.items() if producer_id in (None, producer))
         return self.gap_start if any(first <= offset for first in firsts) else None
 
-    def add(self, entries: Iterable[AbortedEntry], stop: int) -> bool:
-        """Add the next segment's aborts that began below *stop*. Return True if no later one can have."""
-        found, is_complete = select_aborts(entries, 0, stop)
-        for entry in found:
-            known = self.aborted[entry.producer_id]
-            if not known or known[-1].marker_offset < entry.marker_offset:  # segments may overlap
-                known.append(entry)
-        return is_complete
-
 
 class TransactionOutcomes:
     """Loads the outcomes for the segments of one partition, which are best requested in ascending order."""
@@ -93,18 +84,23 @@ class TransactionOutcomes:
         self._use(SegmentWindow(0, 0, ()), ())
 
     def in_segment(self, segment: RemoteSegment) -> SegmentOutcomes:
-        """Raises an UNREADABLE error if the segment's own indexes cannot be read, and RemoteUnavailable."""
+        """Raises an UNREADABLE error if no outcome is known, and RemoteUnavailable."""
         self.is_used = True
         if not self._has(segment):
             window = self._list.window_at(segment.base)
             self._use(window, window.rows)
             if not self._has(segment):  # it was deleted during the read
                 raise NotFound(segment.indexes_key)
-        while (outcomes := self._search(segment)) is None:
+        search = AbortSearch(0, segment.next_base)
+        while (outcomes := self._search(segment, search)) is None:
             end, indexes = self._window.stop, self._indexes
             window = self._list.window_at(end)
             self._use(window, [*self._rows, *(row for row in window.rows if row.remote.base >= end)])
             self._indexes = indexes
+        for entry in search.found:
+            known = outcomes.aborted[entry.producer_id]
+            if not known or known[-1].marker_offset < entry.marker_offset:  # entries may repeat
+                known.append(entry)
         for producer_id, first in self._left_out.items():
             earlier = [entry for entry in outcomes.aborted[producer_id] if entry.first_offset < first]
             outcomes.aborted[producer_id] = [*earlier, AbortedEntry(producer_id, first, ALL_OFFSETS, ALL_OFFSETS)]
@@ -120,51 +116,48 @@ class TransactionOutcomes:
         self._window, self._rows = window, rows
         self._segments = [row.remote for row in rows if row.remote.size_bytes]
         self._with_aborts = [at for at, item in enumerate(self._segments) if item.layout.transaction is not None]
-        self._gap_starts = [
+        gap_starts = [
             before.remote.next_base for before, after in pairwise(rows) if before.remote.next_base < after.remote.base
         ]
         if window is self._list.tail and rows and rows[-1].remote.next_base < self._log_end:
-            self._gap_starts.append(rows[-1].remote.next_base)
+            gap_starts.append(rows[-1].remote.next_base)
+        self._gap_starts = [start for start in gap_starts if self._follows_snapshot(start)]
         self._indexes = {}
 
     def _has(self, segment: RemoteSegment) -> bool:
         at = self._number_of(segment.base)
         return at < len(self._segments) and self._segments[at].segment_id == segment.segment_id
 
-    def _search(self, segment: RemoteSegment) -> SegmentOutcomes | None:
-        """Return None if later segments are needed."""
-        own, outcomes = self._number_of(segment.base), SegmentOutcomes()
+    def _search(self, segment: RemoteSegment, search: AbortSearch) -> SegmentOutcomes | None:
+        """Add the loaded indexes to *search*, and return the unknown outcomes, or None if later segments are needed."""
+        own = self._number_of(segment.base)
         gap = bisect_left(self._gap_starts, segment.next_base)
         gap_start = self._gap_starts[gap] if gap < len(self._gap_starts) else None
         end = len(self._segments) if gap_start is None else self._number_of(gap_start)
         self._indexes = {at: future for at, future in self._indexes.items() if at >= own}
         for number in range(bisect_left(self._with_aborts, own), bisect_left(self._with_aborts, end)):
             try:
-                if outcomes.add(self._aborted_in(number), segment.next_base):
-                    return outcomes
+                if search.add_index(self._aborted_in(number)):
+                    return SegmentOutcomes()
             except UNREADABLE:
-                end = self._with_aborts[number]
-                if end == own:
+                end, gap_start = self._with_aborts[number], None
+                if end == own or not self._segments[end - 1].has_snapshot:
                     raise
-                gap_start = None
                 break
+        last = self._segments[end - 1]
         if end == len(self._segments) and self._window is not self._list.tail:
-            return outcomes if self._is_decided(segment) else None
+            with suppress(*UNREADABLE):
+                if search.ends_with(last, self._open_after(last).values()):
+                    return SegmentOutcomes()
+            return None
         try:
-            outcomes.unknown_from = self._open_after(self._segments[end - 1])
-            outcomes.gap_start = gap_start
+            return SegmentOutcomes(unknown_from=self._open_after(last), gap_start=gap_start)
         except UNREADABLE:
-            outcomes.unknown_from = self._open_after(segment)
-        return outcomes
+            return SegmentOutcomes(unknown_from=self._open_after(segment))
 
-    def _is_decided(self, segment: RemoteSegment) -> bool:
-        """Return whether the last loaded segment shows that all transactions of *segment* have ended."""
-        last = self._segments[-1]
-        try:
-            is_open = any(first < segment.next_base for first in self._open_after(last).values())
-        except UNREADABLE:
-            return False
-        return last.layout.producer_snapshot.length > 0 and not is_open
+    def _follows_snapshot(self, offset: int) -> bool:
+        count = self._number_of(offset)
+        return count > 0 and self._segments[count - 1].has_snapshot
 
     def _number_of(self, base: int) -> int:
         """Return the number of segments that start below *base*."""

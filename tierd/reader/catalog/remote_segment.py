@@ -55,6 +55,11 @@ class RemoteSegment:
         return self.size_bytes if self.stored_bytes is None else self.stored_bytes
 
     @property
+    def has_snapshot(self) -> bool:
+        """Whether a producer snapshot shows the transactions that are open at its end. Old Aiven plugins store none."""
+        return self.layout.producer_snapshot.length > 0
+
+    @property
     def name(self) -> SegmentName:
         return SegmentName(self.topic, self.part.topic_id, self.part.partition, self.base, self.segment_id)
 

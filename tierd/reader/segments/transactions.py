@@ -72,19 +72,32 @@ def outcome_of(entry: AbortedEntry) -> TransactionOutcome:
     )
 
 
-def select_aborts(entries: Iterable[AbortedEntry], start: int, stop: int) -> tuple[list[AbortedEntry], bool]:
-    """Return the *entries* of one index that overlap offsets [start, stop), and whether the search is complete.
+@dataclass(slots=True)
+class AbortSearch:
+    """The search for the aborted transactions that overlap offsets [start, stop). The caller does the downloads.
 
-    An abort is indexed in the segment of its marker. A reader therefore passes the later indexes too, until an entry
-    shows that no transaction from before *stop* was still open. Those that are open at a gap have an unknown outcome.
+    An abort is indexed in the segment of its marker, which may be many segments later. So the caller adds the later
+    indexes too, in order, until an entry shows that no transaction from before `stop` was still open, as Kafka does.
+    Where the indexes end, a producer snapshot shows which transactions are open. At a gap, their outcome is unknown.
     """
-    found = []
-    for entry in entries:
-        if entry.marker_offset >= start and entry.first_offset < stop:
-            found.append(entry)
-        if entry.last_stable >= stop:
-            return found, True
-    return found, False
+
+    start: int
+    stop: int
+    found: list[AbortedEntry] = field(default_factory=list)
+    """An entry repeats if segments overlap, or if an index is added again."""
+
+    def add_index(self, entries: Iterable[AbortedEntry]) -> bool:
+        """Add the entries of the next segment, and return whether the search is complete."""
+        for entry in entries:
+            if entry.marker_offset >= self.start and entry.first_offset < self.stop:
+                self.found.append(entry)
+            if entry.last_stable >= self.stop:
+                return True
+        return False
+
+    def ends_with(self, segment: RemoteSegment, open_from: Iterable[int]) -> bool:
+        """Return whether no index after *segment* is needed, given the first offsets of its open transactions."""
+        return segment.has_snapshot and all(first >= self.stop for first in open_from)
 
 
 def list_open(producers: Iterable[ProducerEntry]) -> list[OpenTransaction]:
@@ -322,7 +335,7 @@ def _find_forgotten(
     bucket: Bucket, last: RemoteSegment | None, pending: list[OpenTransaction]
 ) -> list[OpenTransaction]:
     """Return the *pending* transactions that the producer snapshot of the *last* segment does not have as open."""
-    if last is None or not pending or not last.layout.producer_snapshot.length:
+    if last is None or not pending or not last.has_snapshot:
         return []
     first_offsets = {item.producer_id: item.first_offset for item in list_open(read_producers(bucket, last))}
     return [item for item in pending if first_offsets.get(item.producer_id, last.next_base) > item.last_offset]
@@ -338,6 +351,6 @@ def _scan(bucket: Bucket, segment: RemoteSegment, found: RangeTransactions, prod
     found.skip_to(segment.next_base)
     unmarked = producer_ids - found.first_markers.keys()
     # Only compaction can have removed a marker, and the snapshot may be from a replica that began within a transaction.
-    if found.first_hole is None or not segment.layout.producer_snapshot.length:  # old Aiven plugins stored none
+    if found.first_hole is None or not segment.has_snapshot:
         return unmarked
     return unmarked & {transaction.producer_id for transaction in list_open(read_producers(bucket, segment))}

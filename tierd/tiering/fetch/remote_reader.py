@@ -20,7 +20,7 @@ from tierd.reader.catalog.segment_scans import find_txn_index
 from tierd.reader.catalog.segment_totals import HAS_RECORDS
 from tierd.reader.catalog.unloaded_pages import NotLoaded
 from tierd.reader.listing.page_loader import PageLoader
-from tierd.reader.segments.transactions import is_markerless, select_aborts
+from tierd.reader.segments.transactions import AbortSearch, is_markerless
 from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
 from tierd.remote.transfer.scheduler import TransferScheduler
@@ -307,26 +307,28 @@ class RemoteReader:
     async def _add_aborted(self, responses: list[_Response], offset: int) -> tuple[list[_Response], int]:
         """Set the aborted transactions of the consecutive *responses* from *offset* on.
 
-        Return the usable ones, and the offset at which the next one must end. An error that affects only the later
-        responses does not fail the first.
+        Return the usable ones and an offset. If none is usable, the first must be read again, up to that offset. An
+        error that affects only the later responses does not fail the first.
         """
 
-        async def collect(first: _Response, start: int, stop: int) -> AbortedTxnCollector:
+        async def collect(first: _Response, start: int, stop: int) -> list[AbortedEntry]:
             start = max(start, first.start.table.base_offset(first.start.number))  # a marker before it is lost
-            return await self._aborted.collect(first.start.segment, start, stop, first.holes)
+            return await self._aborted.collect(first.start.segment, start, stop)
 
         if len(responses) > 1:
             try:
-                if not (collected := await collect(responses[0], offset, responses[-1].next_offset)).found:
-                    return responses, collected.limit
+                if not await collect(responses[0], offset, responses[-1].next_offset):
+                    return responses, responses[-1].next_offset
             except TierdError:
                 responses = responses[:1]
         for count, response in enumerate(responses):
-            collected = await collect(response, offset, response.next_offset)
-            if collected.limit < response.next_offset:
-                return responses[:count], collected.limit
-            response.aborted, offset = collected.aborted, response.next_offset
-        return responses, collected.limit
+            found = await collect(response, offset, response.next_offset)
+            limit = min(_iter_response_limits(found, response.holes), default=response.next_offset)
+            if limit < response.next_offset:
+                return responses[:count], limit
+            response.aborted = tuple(dict.fromkeys(AbortedTxn(item.producer_id, item.first_offset) for item in found))
+            offset = response.next_offset
+        return responses, offset
 
     def _gather(self, found: _ReadStart, max_bytes: int, stop: int, max_spans: int) -> _Response:
         """Collect cached batches from *found* on. This never awaits, so nothing is evicted meanwhile."""
@@ -466,41 +468,18 @@ class RemoteReader:
 
 # --- Finds the aborted transactions that a read_committed fetch response must list (storage/ENGINE.md, "Read").
 # A transaction is listed if its abort marker is at or after the fetch offset and it starts before the end of the
-# returned data. It is indexed in the segment that has the marker, which may be many segments later. Later indexes are
-# therefore read until an entry shows that no transaction from before the end of the data was still open. The local log
-# supplies the transactions that end after the last remote segment. A transaction that is open at a gap is treated as
-# aborted.
-#
-# A client ignores a listed producer's batches up to its next ABORT marker in the same response. A response must
-# therefore end with the last record of a listed transaction that has no marker, or before the hole in which its marker
-# was lost.
-@dataclass(slots=True)
-class AbortedTxnCollector:
-    """Collects the aborted transactions that overlap offsets [start, stop)."""
+# returned data. The local log supplies the transactions that end after the last remote segment. A transaction that is
+# open at a gap is treated as aborted.
+def _iter_response_limits(aborted: Iterable[AbortedEntry], holes: Sequence[Span]) -> Iterator[int]:
+    """Yield the offsets beyond which a response must not go if it lists *aborted*. *holes* are its ranges without data.
 
-    start: int
-    stop: int
-    found: list[AbortedTxn] = field(default_factory=list)
-    limit: int = 2**63
-    """The offset at which a response that lists these transactions must end."""
-    holes: Sequence[Span] = ()
-    """The ranges without a batch between the segments of the response."""
-
-    @property
-    def aborted(self) -> tuple[AbortedTxn, ...]:
-        return tuple(dict.fromkeys(self.found))
-
-    def add(self, entries: Iterable[AbortedEntry]) -> bool:
-        """Add the index entries of the next segment. Return True if no later entry can be relevant."""
-        found, is_complete = select_aborts(entries, self.start, self.stop)
-        for entry in found:
-            self.found.append(AbortedTxn(entry.producer_id, entry.first_offset))
-            if is_markerless(entry):
-                self.limit = min(self.limit, entry.marker_offset + 1)
-            for start, stop in self.holes:
-                if start <= entry.marker_offset < stop:
-                    self.limit = min(self.limit, start)
-        return is_complete
+    A client ignores a listed producer's batches up to its next ABORT marker in the same response. A response must
+    therefore end with the last record of a transaction that has no marker, or before the hole in which it was lost.
+    """
+    for entry in aborted:
+        if is_markerless(entry):
+            yield entry.marker_offset + 1
+        yield from (start for start, stop in holes if start <= entry.marker_offset < stop)
 
 
 class AbortedTxnFinder:
@@ -522,9 +501,7 @@ class AbortedTxnFinder:
         """Record that segments were added, changed or removed. Thread-safe."""
         self._versions[part] = object()
 
-    async def collect(
-        self, first: RemoteSegment, start: int, stop: int, holes: Sequence[Span] = ()
-    ) -> AbortedTxnCollector:
+    async def collect(self, first: RemoteSegment, start: int, stop: int) -> list[AbortedEntry]:
         """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*.
 
         Segments with other bounds may replace those of the write-ahead log at any time. The search is then repeated, so
@@ -533,14 +510,14 @@ class AbortedTxnFinder:
         while True:
             version = self._versions.get(first.part)
             current = self._catalog.covering(first.part, first.base) or first
-            collected = AbortedTxnCollector(start, stop, holes=holes)
-            await self._collect_once(current, collected)
+            search = AbortSearch(start, stop)
+            await self._collect_once(current, search)
             if self._versions.get(first.part) is version:
-                return collected
+                return search.found
 
-    async def _collect_once(self, first: RemoteSegment, collected: AbortedTxnCollector) -> None:
+    async def _collect_once(self, first: RemoteSegment, search: AbortSearch) -> None:
         catalog, part, load = self._catalog, first.part, self._indexes.aborted
-        if first.layout.transaction is not None and collected.add(await load(first)):
+        if first.layout.transaction is not None and search.add_index(await load(first)):
             return
         ends = [stop for _, stop in catalog.list_spans(part) if stop > first.base] or [first.next_base]
         position = first.base + 1
@@ -548,26 +525,29 @@ class AbortedTxnFinder:
             try:
                 segment = find_txn_index(catalog, part, position)
             except NotLoaded as needed:
-                if needed.offset < ends[0] and await self._is_decided_before(part, needed.offset, collected):
+                if needed.offset < ends[0] and await self._is_decided_before(part, needed.offset, search):
                     return
                 raise
             if segment is None:
                 break
-            if collected.add(await load(segment)):
+            if search.add_index(await load(segment)):
                 if segment.base < ends[0]:
                     return
                 break
             position = segment.base + 1
         if len(ends) > 1 or self._is_skippable_gap(part, ends[0], ends[0] + 1):
             for before_gap in catalog.find_last(part, first.base, ends[0], HAS_RECORDS):
-                collected.add(await self._indexes.aborted_by_gap(before_gap))
+                search.add_index(await self._indexes.aborted_by_gap(before_gap))
 
-    async def _is_decided_before(self, part: PartitionId, offset: int, collected: AbortedTxnCollector) -> bool:
+    async def _is_decided_before(self, part: PartitionId, offset: int, search: AbortSearch) -> bool:
         """Return whether the producer snapshot at *offset* has none of the response's transactions as open.
 
         That saves loading all later pages, because a head does not say which of them have a transaction index.
         """
         last = next(iter(self._catalog.find_last(part, 0, offset, HAS_RECORDS)), None)
-        if last is None or offset < collected.stop or not last.layout.producer_snapshot.length:
+        if last is None or offset < search.stop:
             return False
-        return all(entry.first_offset >= collected.stop for entry in await self._indexes.aborted_by_gap(last))
+        try:
+            return search.ends_with(last, [entry.first_offset for entry in await self._indexes.aborted_by_gap(last)])
+        except CorruptFile:  # the later indexes can still decide
+            return False

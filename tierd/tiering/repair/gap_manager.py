@@ -14,7 +14,7 @@ from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
 from tierd.reader.catalog.lost_segments import LostSegment, find_faults
 from tierd.reader.catalog.schema import CatalogPartition, CopyState
 from tierd.reader.catalog.segment_queries import MAX_OFFSET
-from tierd.reader.segments.transactions import TransactionOutcome, outcome_of, read_aborted, select_aborts
+from tierd.reader.segments.transactions import AbortSearch, TransactionOutcome, outcome_of, read_aborted
 from tierd.remote.format.heads import Gap, read_head
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.command_results import (
@@ -232,18 +232,14 @@ class GapManager:
         """The range [start, stop), if transactions with an unknown outcome span it. Only their indexes tell."""
         if start is None or stop is None or any(item.start < stop and start < item.stop for item in self._missing(row)):
             return []
-        spans: list[Span] = []
+        search = AbortSearch(start, stop)
         for segment in self._context.catalog.in_range(row.part, start, MAX_OFFSET):
             if segment.layout.transaction is None:
                 continue
             entries = await self._context.blocking(partial(read_aborted, self._context.bucket, segment))
-            found, is_complete = select_aborts(entries, start, stop)
-            spans += [
-                (one.first_offset, one.marker_offset + 1)
-                for one in found
-                if outcome_of(one) is TransactionOutcome.UNKNOWN
-            ]
-            if covers(spans, start, stop):
+            is_complete = search.add_index(entries)
+            unknown = (entry for entry in search.found if outcome_of(entry) is TransactionOutcome.UNKNOWN)
+            if covers([(entry.first_offset, entry.marker_offset + 1) for entry in unknown], start, stop):
                 return [MissingRange(start, stop, "the outcome of their transaction is unknown")]
             if is_complete:
                 break

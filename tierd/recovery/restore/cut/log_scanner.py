@@ -161,9 +161,9 @@ class LogScanner:
         return timeline
 
     def _may_have_transactions(self, log: ScannedLog, index: int) -> bool:
-        layout = log.prefixes[index].segment.layout
-        has_aborts = layout.transaction is not None
-        if has_aborts or not layout.producer_snapshot.length:
+        segment = log.prefixes[index].segment
+        has_aborts = segment.layout.transaction is not None
+        if has_aborts or not segment.has_snapshot:
             return True
         return has_transactional_producer(read_producers_after(self._bucket, log.plan, index))
 

@@ -157,15 +157,6 @@ class Watch(Section):
             "Maximum disk space for pinned segments that Kafka has deleted and that are not uploaded yet. 0: no limit.",
         ),
     ] = None
-    vouched: Annotated[
-        tuple[str, ...],
-        Setting(
-            "watch.pin.vouched",
-            Patterns(),
-            "Topics whose pinned segments are uploaded even if the cluster can no longer confirm that it "
-            "acknowledged them. `tierd gaps vouch` does that once, without a restart.",
-        ),
-    ] = ()
     rescan_ms: Annotated[
         int,
         Setting(

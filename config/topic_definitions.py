@@ -277,6 +277,7 @@ def _is_suspect(name: str, text: str) -> bool:
 REMOVED: dict[str, str] = {
     "tierd.validate.records": "delete it, because every produced record is validated",
     "watch.compacted": "delete it, because compacted topics are archived unless watch.topics.exclude names them",
+    "watch.pin.vouched": "delete it, and run `tierd gaps vouch TOPIC` when pins are stranded",
 }
 """What to do instead, as one sentence, by the name of the daemon or topic setting."""
 

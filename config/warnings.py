@@ -91,13 +91,11 @@ def find_spelling_warnings(settings: Settings) -> Iterator[str]:
     for path in log_dirs_of(settings):
         if "," in str(path):
             yield f'{str(path)!r} is one directory with a comma in its name; write several as an array: ["/a", "/b"]'
-    lists = {"watch.pin.vouched": settings.watch.vouched}
     for table, source in (("watch", settings.watch), ("mirror", settings.mirror)):
-        lists |= {f"{table}.topics.include": source.include, f"{table}.topics.exclude": source.exclude}
-    for name, patterns in lists.items():
-        for pattern in patterns:
-            if why := _explain_useless_pattern(pattern):
-                yield f"{name}: {pattern!r} {why}"
+        for name, patterns in (("include", source.include), ("exclude", source.exclude)):
+            for pattern in patterns:
+                if why := _explain_useless_pattern(pattern):
+                    yield f"{table}.topics.{name}: {pattern!r} {why}"
     for principal in map(str, settings.access.super_users):
         if re.search(r", ?User:", principal):
             yield f"super.users: {principal!r} is one principal; separate several with semicolons"

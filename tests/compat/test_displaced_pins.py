@@ -34,7 +34,8 @@ def test_stranded_pins_are_uploaded_and_nothing_is_displaced_twice(installation)
     ledger, broker = installation.ledger, kafka.Kafka(installation.root / "kafka")
     try:
         broker.start()
-        with installation.watch("watch.pin.vouched=stranded"):
+        with installation.watch():
+            until("the vouch", lambda: installation.run_line("gaps vouch stranded CONFIG").code == 0)
             until("all is archived", lambda: installation.run_line("copy --wait --roll CONFIG").code == 0)
     finally:
         broker.kill()

@@ -97,7 +97,6 @@ def test_internal_and_excluded_topics_are_not_selected() -> None:
 def test_schemas_topic_is_selected_unless_it_is_excluded() -> None:
     for watch, is_selected in (Watch(include=("orders",)), True), (Watch(exclude=("_*",)), False):
         assert watch.wants("_schemas") is watch_options(watch).is_selected("_schemas") is is_selected
-        assert not watch_options(watch).is_vouched_for("_schemas")
 
 
 def test_schemas_topic_is_uploaded_early_and_only_its_own_table_expires_it() -> None:

@@ -164,8 +164,8 @@ def test_pins_and_records_at_erased_offsets_outlive_the_loss_of_their_replica(tm
         assert node.run_command("copy", "--wait", "--roll", expect=None).returncode == 3
 
         node.stop()
-        node.extra = [*node.extra, "--set=watch.pin.vouched=orders"]
         node.start()
+        until("the vouch", lambda: node.run_command("gaps", "vouch", "orders", expect=None).returncode == 0)
         until("the upload", lambda: node.run_command("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
         until("the pins are released", lambda: not any(pins.glob("orders/*")), timeout_s=WAIT_S)
         assert (count("orders"), restore_displaced()) == (4, [list(enumerate(old))])

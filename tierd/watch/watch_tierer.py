@@ -180,13 +180,7 @@ class WatchTierer(BaseTierer):
         history = HighWatermarkHistory(partial(_find_archived_end, context.catalog, inventory))
         poller = ClusterPoller(broker, access.cluster, self._watch_threads, context.clock, history)
         pin_manager = PinManager(
-            context,
-            broker,
-            access.log_dirs,
-            dropped,
-            watch.pin_max_bytes,
-            inventory.durable_ranges,
-            watch.is_vouched_for,
+            context, broker, access.log_dirs, dropped, watch.pin_max_bytes, inventory.durable_ranges
         )
         inventory.on_heads_read = partial(download_compared_pages, pin_manager)
         pin_manager.release_check.on_damaged = self.recheck_range

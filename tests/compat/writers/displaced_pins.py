@@ -48,8 +48,10 @@ def write_displaced_pins(name, checkout):
         for topic in workload.records:
             workload.records[topic] = []
             workload.write(topic, 5)
-        with installation.watch("watch.pin.vouched=vouched"):
+        with installation.watch():
             until("the truncations are found", lambda: any(pins.glob("stranded/*/origin")), timeout_s=_WAIT_S)
             installation.json("resume")
+            vouch = "gaps", "vouch", "vouched", *installation.config
+            until("the vouch", lambda: installation.run(*vouch).code == 0, timeout_s=_WAIT_S)
             until("all but the stranded pins are archived", is_archived, timeout_s=_WAIT_S)
     return {"written": workload.records, "discarded": discarded}

@@ -26,6 +26,7 @@ from tierd.remote.format.heads import HEAD
 from tierd.storage.format import file_names
 from tierd.tiering.erase.plan import EraseTarget
 from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.watch.commands.copy_command import vouch_for_pins
 
 
 async def erase_and_truncate(watched):
@@ -41,10 +42,6 @@ async def pin_only(watched, *sizes, **options):
         watched.replica.roll()
     watched.report_ends()
     await watched.harness.pin()
-
-
-def vouch(watched):
-    watched.tierer.pin_manager.is_vouched_for = lambda topic: True
 
 
 def list_failed(remainders):
@@ -271,7 +268,7 @@ async def test_vouched_pin_uploads_only_its_records_after_the_erased_offset(watc
     await restart_with_empty_log(watched)
     (failure,) = watched.failures
     assert "offsets 3 to 6 are kept in" in failure
-    vouch(watched)
+    await vouch_for_pins(watched.tierer.pipeline, "orders", is_dry_run=False)
     await watched.cycle()
     await watched.cycle()
     assert (read_topics(watched), search(watched)) == (([], [values(3, 7)]), [])
@@ -312,8 +309,8 @@ def test_erasure_removes_the_discarded_pins_of_a_node_that_was_down(tmp_path, is
         assert len(search(follower)) == 1
         lose_disk(follower)
         await follower.start()
-        vouch(follower)
         await apply_observed(follower)
+        follower.tierer.pin_manager.vouch_for_topic("orders")
         await follower.cycle()
         await follower.stop()
         assert (search(follower), follower.pinned_logs) == ([], [])

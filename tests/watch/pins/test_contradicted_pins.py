@@ -11,6 +11,7 @@ from kit.harnesses.truncation import archive, list_open_notices, lose_disk, read
 from kit.harnesses.watch_findings import expire, lead, write
 from kit.harnesses.watched_replica import create_fleet
 from tierd.storage.format import file_names
+from tierd.watch.commands.copy_command import vouch_for_pins
 
 
 async def miss_election(root, *, is_closed, new_records=6):
@@ -51,7 +52,8 @@ def test_pins_that_the_archive_contradicts_are_stranded(tmp_path, is_closed, is_
             os.truncate(former.replica.directory / file_names.log_file(0), 0)
             lose_disk(former)
         await former.start()
-        former.tierer.pin_manager.is_vouched_for = lambda topic: True
+        await former.cycle()
+        await vouch_for_pins(former.tierer.pipeline, "orders", is_dry_run=False)
         await former.cycle()
         await former.cycle()
         await former.stop()
@@ -90,7 +92,8 @@ def test_vouched_pins_that_overlap_after_a_cleaning_are_uploaded(tmp_path):
         await without_bucket.close()
         lose_disk(node)
         await node.start()
-        node.tierer.pin_manager.is_vouched_for = lambda topic: True
+        await node.cycle(60_000)
+        await vouch_for_pins(node.tierer.pipeline, "orders", is_dry_run=False)
         for _ in range(3):
             await node.cycle(60_000)
         await node.stop()

@@ -156,8 +156,7 @@ def test_pins_that_may_be_of_another_history_are_reported_and_can_be_vouched_for
             await settle(old)
             assert (list_gaps(old), list_kept(old)) == ([("orders", 0, 2, 8)], [(2, 5)])
             assert list_held(old) == [(2, 5, False)]
-            old.options["vouched"] = ("orders",)
-            await old.restart()
+            await vouch_for_pins(old.tierer.pipeline, "orders", is_dry_run=False)
             await settle(old, old)
             assert (list_gaps(old), list_kept(old), old.pinned_logs) == ([("orders", 0, 2, 8)], [], [])
             await new.start()
@@ -214,17 +213,12 @@ async def leave_gap_inside_batch(old, node, leader, *, is_closed):
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-@pytest.mark.parametrize("by_setting", [False, True])
-def test_pins_that_cannot_fill_a_gap_are_stranded_although_kafka_has_them(tmp_path, is_closed, by_setting):
+def test_pins_that_cannot_fill_a_gap_are_stranded_although_kafka_has_them(tmp_path, is_closed):
     async def run():
         async with fleet(tmp_path, 3) as (old, node, leader):
             await leave_gap_inside_batch(old, node, leader, is_closed=is_closed)
             assert (list_held(node), list_kept(node)) == ([(4, 5, False)], [(2, 5)])
-            if by_setting:
-                node.options["vouched"] = ("orders",)
-                await node.restart()
-            else:
-                await vouch_for_pins(node.tierer.pipeline, "orders", is_dry_run=False)
+            await vouch_for_pins(node.tierer.pipeline, "orders", is_dry_run=False)
             await settle(node, node)
             assert (list_held(node), list_kept(node), node.pinned_logs) == ([], [], [])
             for replica in (node.replica, leader.replica):

@@ -99,7 +99,6 @@ class WatchOptions:
     rescan_ms: int
     client: Mapping[str, str]
     """The properties for connecting to the cluster."""
-    vouched: tuple[str, ...] = ()
     deleted_topics_retention: bool = False
 
     def is_selected(self, topic: str) -> bool:
@@ -109,9 +108,6 @@ class WatchOptions:
     def is_included(self, topic: str) -> bool:
         """Return whether an include pattern matches. `_schemas` can be selected without one."""
         return is_topic_selected(topic, self.include, ())
-
-    def is_vouched_for(self, topic: str) -> bool:
-        return is_topic_selected(topic, self.vouched, ())
 
 
 def watch_options(watch: Watch) -> WatchOptions:
@@ -123,7 +119,6 @@ def watch_options(watch: Watch) -> WatchOptions:
         pin_max_bytes=watch.pin_max_bytes,
         include=watch.include,
         exclude=watch.exclude,
-        vouched=watch.vouched,
         deleted_topics_retention=watch.deleted_topics_retention,
         rescan_ms=watch.rescan_ms,
         client=load_source_properties(watch),

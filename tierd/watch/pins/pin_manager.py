@@ -142,8 +142,6 @@ class PinManager:
     """The limit for pins of segments that Kafka has deleted. Beyond it, the oldest are dropped."""
     durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]]
     """See `BucketInventory.durable_ranges`."""
-    is_vouched_for: Callable[[str], bool]
-    """Whether `watch.pin.vouched` names a topic."""
     release_check: PinReleaseCheck = field(init=False)
     erased: ErasedPins = field(init=False)
     truncated: TruncatedTails = field(init=False)
@@ -250,18 +248,15 @@ class PinManager:
             self.stranded.refresh()
 
     def vouch_for_topic(self, topic: str) -> None:
-        """Do once what `watch.pin.vouched` does. Blocking. Raises CorruptFile, DiskFull, OSError."""
+        """Have the topic's pins uploaded without a confirmation. Blocking. Raises CorruptFile, DiskFull, OSError."""
         with self._lock:
-            self._vouch(lambda name: name == topic)
+            for records in self.unconnected.list_stranded():
+                if records.topic == topic:
+                    self.unconnected.discard(records.part)
+            for part, name in self.pins.names.items():
+                if name.topic == topic and part not in self._due and part not in self._skipped:
+                    self.pins.vouch(part)
             self.stranded.refresh()
-
-    def _vouch(self, is_selected: Callable[[str], bool]) -> None:
-        for records in self.unconnected.list_stranded():
-            if is_selected(records.topic):
-                self.unconnected.discard(records.part)
-        for part, name in self.pins.names.items():
-            if is_selected(name.topic) and part not in self._due and part not in self._skipped:
-                self.pins.vouch(part)
 
     def _rescan(self, directories: Collection[str]) -> bool:
         """Scan *directories* and those of the replicas that are due. Return False if a full scan is needed instead."""
@@ -363,8 +358,6 @@ class PinManager:
                 kept = [span for archived_as, span in found if not self.release_check.is_confirmed(archived_as, span)]
                 self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)], ends)
         self.release_check.request(sole_copies)
-        with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
-            self._vouch(self.is_vouched_for)
 
     def _strand_contradicted(self, part: PartitionId, replica: Replica | None) -> None:
         """Keep the confirmed pins at whose offsets the archive has other records. Their replica may be down or gone.

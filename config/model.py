@@ -234,7 +234,7 @@ class VerifySchedule(Section):
     ] = None
 
 
-# --- model
+# --- The remaining groups of settings, and `Settings`, which combines them all.
 OWN, ARCHIVE, WATCH, MIRROR = "own", "archive", "watch", "mirror"
 MODE_NAMES = (OWN, ARCHIVE, WATCH, MIRROR)
 

@@ -93,7 +93,7 @@ class PageTotals:
         )
 
 
-# --- head pages
+# --- The entries, and their division into pages.
 MAX_PAGE_ENTRIES = 1_000
 MAX_HEAD_ENTRIES = 64
 """A head object is written with fewer entries than this. Those of release 0.2.0 have up to 999."""

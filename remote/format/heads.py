@@ -135,7 +135,7 @@ def _clip(spans: Iterable[EpochSpan], start: int, stop: int) -> tuple[EpochSpan,
     return tuple(span for span in clipped if span.start < span.stop)
 
 
-# --- heads
+# --- The head itself: its fields, its encoding and its updates.
 _TRIES = 5
 EXPIRED_BEFORE_UPLOAD = "they expired before they were uploaded"
 ALL_OFFSETS = 2**63 - 1

@@ -106,7 +106,7 @@ def drop_future_wal_points(coverage: WalCoverage, stored_ms: int | None) -> WalC
     return coverage if len(credible) == len(points) else replace(coverage, topics=group_wal_points(credible))
 
 
-# --- node reports
+# --- The report and its parts.
 STALE_AFTER_MS = 180_000
 """A running instance rewrites its report at least once a minute."""
 MAX_CLOCK_SKEW_MS = 500

@@ -74,7 +74,7 @@ class EpochStart:
     start: int
 
 
-# --- views
+# --- The states of the claim and of each partition.
 class ClaimState(StrEnum):
     """Whether this process may write to the bucket (PROTOCOLS.md, "Claims and fencing")."""
 

@@ -179,7 +179,7 @@ def _encode_array(version: int, elements: list[bytes]) -> bytes:
     return length + b"".join(elements)
 
 
-# --- batch client
+# --- The client and its connections.
 _LIST_OFFSETS_VERSIONS: Final = range(4, 12)
 _DESCRIBE_CONFIGS: Final = ApiKey.DESCRIBE_CONFIGS, range(1, 5)
 _REQUIRED_APIS: Final = (

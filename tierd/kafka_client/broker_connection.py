@@ -66,7 +66,7 @@ class ConnectionPacer:
             return 0
 
 
-# --- broker connection
+# --- The connection, which keeps the requests in order.
 _CONNECT_TIMEOUT_S: Final = 10.0
 _MAX_THROTTLE_MS: Final = 600_000
 _SESSION_MARGIN_S: Final = 120.0

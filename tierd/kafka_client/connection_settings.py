@@ -98,7 +98,7 @@ class TokenLogin:
 Login = PasswordLogin | TokenLogin
 
 
-# --- connection settings
+# --- The settings, and the properties from which they come.
 _PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
 _SECURITY = re.compile(r"(security|ssl|sasl|https|enable\.(ssl|sasl)|plugin)\..*")

@@ -188,7 +188,7 @@ class LeaderQueries:
         return answered
 
 
-# --- compared logs
+# --- The leader's log and the stored log.
 class BatchUnavailable(NotFetchable):
     """The bucket or the source's tiered storage does not return a batch that it should have.
 

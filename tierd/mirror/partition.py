@@ -167,7 +167,7 @@ def has_missed_election(*, elections: int, complete_ms: int | None, now_ms: int)
     return elections > 1 or (elections == 1 and is_behind)
 
 
-# --- partition
+# --- The partition's state, and the errors of its source.
 class NotFetchable(TierdError):
     """A partition cannot be fetched at the moment. The message says why."""
 

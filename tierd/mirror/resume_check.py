@@ -104,7 +104,7 @@ class StartOffsets:
         (self.state.earlier_topics or {}).pop(name, None)
 
 
-# --- resume check
+# --- The check with the partition's leader.
 _BUCKET_TIMEOUT_S = 10
 
 

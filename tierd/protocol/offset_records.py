@@ -62,7 +62,7 @@ class RecordCursor(DecodeCursor):
         return [(self.uvarint(), bytes(self.take(self.uvarint()))) for _ in range(self.uvarint())]
 
 
-# --- offset records
+# --- The keys and the commit values.
 _I64: Final = struct.Struct(">q")
 _COMMIT_KEYS: Final = (0, 1)
 _GROUP_KEY: Final = 2

@@ -97,7 +97,7 @@ def _find_covered(offsets: Sequence[int], gaps: Sequence[Sequence[int]]) -> set[
     return covered
 
 
-# --- summary
+# --- The verdict and the totals.
 TIERER_UNRESPONSIVE = "the tierer is not responding"
 _PENDING_CLAIM = "the claim on the bucket is pending"
 _ROWS_PER_STEP = 25

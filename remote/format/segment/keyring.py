@@ -86,7 +86,7 @@ def _size(key: RSAPublicNumbers) -> int:
     return (key.n.bit_length() + 7) // 8
 
 
-# --- keyring
+# --- The keys, and loading them from their files.
 _MIN_BITS = 2048
 _USUAL_BITS = range(_MIN_BITS, 16_385, 256)
 

@@ -98,7 +98,7 @@ def split_indexes(raw: bytes, layout: IndexLayout, where: str) -> IndexFiles:
     )
 
 
-# --- manifest
+# --- The manifest's fields and its encoding.
 VERSION = "1"
 _SCHEMA_LOCK = threading.Lock()
 """The schema is built on first use, which pydantic does not make thread-safe."""

@@ -155,7 +155,7 @@ def _derive_signer(secret_key: str, scope: str) -> hmac.HMAC:
     return hmac.new(key, digestmod="sha256")
 
 
-# --- direct client
+# --- The client, which chooses the path of each request.
 _OPERATIONS = ("get_object", "head_object", "put_object", "upload_part", "list_objects_v2", "list_object_versions")
 _CONTINUE_TIMEOUT_S = 1.0
 _REDIRECT_STATUSES = (301, 302, 307)

@@ -101,7 +101,7 @@ def split_element(element: Element, schema: Schema, path: str = "") -> tuple[Ele
     return understood, flaws
 
 
-# --- xml documents
+# --- Reads the documents of a bucket's configuration.
 _DOCUMENT = "Document"
 _MALFORMED_STATUS = 500
 """botocore has given this status to a successful response that is not well-formed, before any handler sees it."""

@@ -118,7 +118,7 @@ class ResponseBuffer:
         run.release()
 
 
-# --- remote reads
+# --- The reads in progress, and their outcomes.
 KEEP_S = 5.0
 """How long an unclaimed result is kept."""
 _KEEP_GROWTH = 4

@@ -83,7 +83,6 @@ def supersedes(known: OffsetCommit | None, commit: OffsetCommit) -> bool:
     return known is None or known.record_offset < commit.record_offset
 
 
-# --- The in-memory groups and offsets of one partition of `__consumer_offsets`.
 @dataclass(slots=True)
 class Shard:
     """The groups and offsets of one `__consumer_offsets` partition: those whose group id hashes to *index*."""

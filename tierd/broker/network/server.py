@@ -77,7 +77,7 @@ def describe_await_chain(coroutine: object) -> str:
     return ", ".join(names)
 
 
-# --- server
+# --- The listening sockets and the connections.
 SWEEP_S = 5.0
 CONNECTIONS_PER_YIELD = 500
 AUTHENTICATION_TIMEOUT_MS = 30_000

@@ -206,7 +206,7 @@ def check_duplicate_partitions(data_dirs: DataDirs) -> None:
             found[name] = data_dir
 
 
-# --- data dirs
+# --- The state of each directory, and the placement of new partitions.
 @dataclass(frozen=True, slots=True)
 class LowSpace:
     """The last scan of a directory that is low on space or inodes (see `maintenance/space_keeper.py`)."""

@@ -109,7 +109,7 @@ def resolve_quota(limits: Limits, key: QuotaType, user: str, client_id: str) -> 
     return None
 
 
-# --- manager
+# --- The stored quotas and the throttle times.
 MAX_ENTITIES: Final = 20_000
 _MAX_CLIENTS: Final = 10_000
 """Maximum number of clients whose usage and resolved quotas are kept."""

@@ -255,7 +255,6 @@ def _judge_known_versioning(config: BucketConfig, prefix: str, settings: Setting
     return warned(found, remedy)
 
 
-# --- The first checks of a bucket on a server: connection, credentials and clock.
 class ServerChecklist[Store: "AzureStore | S3Store"](ABC):
     """The first checks of a bucket on a server: connection, credentials and clock.
 

@@ -157,7 +157,7 @@ def _describe(state: State, offset: int, detail: str) -> SourceFinding:
     return SourceFinding(state, Verdict.FAILURE, f"{detail} (first difference)", offset, offset + 1)
 
 
-# --- record check
+# --- Plans the ranges of the sample, and compares them.
 _RANGE_BYTES = 4 * MIB
 _NOT_CHECKED = (MissingCause.GLACIER, MissingCause.KEY_MISSING)
 """As in a verification without the source, these are warnings."""

@@ -106,7 +106,7 @@ def _parse_values(pairs: Iterable[tuple[str, str]]) -> TopicChanges:
     return changes
 
 
-# --- command
+# --- The subcommands and their options.
 _Result = dict[str, Any]
 _MAX_LINE_CHARS = 2_000
 _PARTITIONS = IntegerType(1, MAX_PARTITIONS)

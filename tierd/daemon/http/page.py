@@ -67,7 +67,7 @@ def tag(element: str, /, *children: str | None, **attributes: str | None) -> Htm
     )
 
 
-# --- render
+# --- The sections of the page.
 _STYLE = Html(files(__package__).joinpath("style.css").read_text())
 CONTENT_SECURITY_POLICY = (
     f"default-src 'none'; style-src 'sha256-{base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()}'; "

@@ -43,7 +43,7 @@ class FileContents:
         )
 
 
-# --- file encoders
+# --- The encoders.
 class FileFormat(StrEnum):
     """The values are also the file name extensions."""
 

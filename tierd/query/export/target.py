@@ -181,7 +181,7 @@ class Commit:
         return sum(file.size_bytes for file in self.files)
 
 
-# --- export target
+# --- The steps of a commit.
 _JOB, _COMMIT = TypeAdapter(ExportJob), TypeAdapter(Commit)
 
 

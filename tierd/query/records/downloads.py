@@ -83,7 +83,7 @@ def load_sparse_indexes(
         return OffsetEntries(segment.base), TimeEntries(segment.base)
 
 
-# --- downloads
+# --- The download of each segment, and the read-ahead over all of them.
 _RANGE_BYTES = 4 * MIB
 _FIRST_WINDOW_BYTES = 2 * MIB
 _MAX_WINDOW_BYTES = 32 * MIB

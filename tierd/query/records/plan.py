@@ -158,7 +158,7 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
     )
 
 
-# --- plan
+# --- The steps of a partition's read.
 @dataclass(frozen=True, slots=True, eq=False)
 class SegmentRead:
     """Read offsets [start, stop) from a segment."""

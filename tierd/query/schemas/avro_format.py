@@ -109,7 +109,7 @@ def _format_step(key: str | int) -> str:
     return "." + (key if key.isascii() and key.isidentifier() else to_json(key))
 
 
-# --- avro format
+# --- The conversion of a record.
 _FRACTION_DIGITS = {"millis": 3, "micros": 6, "nanos": 9}
 _CONVERTED_KINDS = ("int", "long", "float", "double", "bytes", "string", "fixed", *RECORD_KINDS)
 _WRAPPER = "_TierdRecord"

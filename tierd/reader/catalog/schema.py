@@ -53,7 +53,7 @@ def check_transition(segment: str, old: CopyState, new: CopyState) -> None:
         raise IllegalTransition(f"{segment}: illegal state transition from {old.name} to {new.name}")
 
 
-# --- schema
+# --- The tables and their rows.
 SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 

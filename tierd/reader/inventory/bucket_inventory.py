@@ -110,7 +110,7 @@ def _state(held: HeldRange) -> HoldState:
     return HoldState.STABLE if held.stable else HoldState.UNCONFIRMED
 
 
-# --- bucket inventory
+# --- The scans, and what is kept between them.
 _MAX_SEGMENTS_IN_FLIGHT = 16_384
 """Limits the partitions that are scanned in parallel. A scan needs about 4 kB for each segment of its partition."""
 _SMALL_PARTITION_SEGMENTS = 64

@@ -123,7 +123,7 @@ def _slot_bytes(size_bytes: int) -> int:
     return max(_MIN_SLOT_BYTES, 1 << (size_bytes - 1).bit_length())
 
 
-# --- head summary
+# --- The summary and its blocks of entries.
 _ENTRY = TypeAdapter(HeadEntry)
 _PARSING = threading.Lock()
 """Many heads are read at once, and a parsed page takes 2 MB. Parsing holds the GIL, so taking turns costs no time."""

@@ -91,7 +91,7 @@ class SegmentCache:
 NO_CACHE = SegmentCache(0)
 
 
-# --- segment objects
+# --- The three objects of a segment.
 class IndexKind(StrEnum):
     """The files in an `.indexes` object, in stored order. The values are part of the names of cache files."""
 

@@ -148,7 +148,7 @@ def _decode(keys: Keys, value: Any) -> SegmentToVerify:
     return SegmentToVerify(name=name, stem=stem, row=row_from_head(keys, name, entry), objects=objects, entry=entry)
 
 
-# --- partition check
+# --- The checks of one partition.
 LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
 _NO_SEGMENT = "no segment has these offsets"
 _MAY_BE_EMPTY = f"{_NO_SEGMENT}; they may be an empty range that the head does not record yet"

@@ -137,7 +137,7 @@ def translate(
     return Translation(span.target_start + consumed_records, is_exact=span.is_target_dense)
 
 
-# --- group offsets
+# --- Commits the translated offsets in the target.
 _HAS_MEMBERS = (
     KafkaError.UNKNOWN_MEMBER_ID,
     KafkaError.REBALANCE_IN_PROGRESS,

@@ -143,7 +143,7 @@ class PrefixList(Sequence[SegmentPrefix]):
         return SegmentPrefix(row.remote, *self.shortened[at]) if at in self.shortened else whole_segment(row.remote)
 
 
-# --- plan
+# --- The plan of each topic and partition.
 _ABOUT_ENDS = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.EARLY_CUT)
 
 ListingReport = Callable[[int, int], None]

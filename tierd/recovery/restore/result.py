@@ -76,7 +76,7 @@ def choose_access(archived: ArchivedAccess, plan: RestorePlan, request: RestoreR
     raise StartRefused(f"--acls is refused: {'; '.join(access.refusals)}; {remedy}")
 
 
-# --- result
+# --- The result of a whole restore.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreResult:
     plan: RestorePlan

@@ -387,7 +387,7 @@ def _build_notice(offsets: UnverifiedOffsets, now_ms: int) -> Notice:
     )
 
 
-# --- context
+# --- The shared state.
 @dataclass(slots=True)
 class TiererContext:
     """The options, catalog, bucket and other state that the tierer's components share.

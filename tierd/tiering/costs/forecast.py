@@ -92,7 +92,7 @@ def count_uploads(roll_interval_ms: float, max_age_ms: int | None, record_interv
     return math.ceil(rolls), max(0, round(rolls * per_segment) - math.ceil(rolls))
 
 
-# --- cost forecast
+# --- The forecast of requests and costs.
 MANIFEST_BYTES = 2_000
 """The approximate size of a manifest."""
 _MIN_SPAN_MS = DAY_MS // 24

@@ -121,7 +121,7 @@ class LocalLogs:
             self.scheduler.forget(part)
 
 
-# --- own startup
+# --- The steps of the startup.
 _PUBLISH_ATTEMPTS = 3
 
 

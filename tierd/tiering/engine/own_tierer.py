@@ -126,7 +126,7 @@ class MirrorBackups(OwnBackups):
         """Discard a report that knows only the local logs. The node report has the recovery points."""
 
 
-# --- own tierer
+# --- The tierer and its entry points.
 class OwnTierer(BaseTierer):
     """The tierer of own mode, in which tierd is the broker: it claims the bucket and uploads the broker's logs.
 

@@ -146,7 +146,7 @@ def select_all_versions(versions: Sequence[ObjectVersion]) -> OldVersions:
     )
 
 
-# --- topic objects
+# --- The objects of all topics with one name.
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
 _MAX_REPORTED_KEYS = 6

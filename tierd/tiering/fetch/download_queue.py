@@ -72,7 +72,7 @@ class DownloadRate:
         return not self._running and now_ms - self._changed_ms > _EXPIRY_MS
 
 
-# --- download queue
+# --- The queue, and the priority of each download.
 _MIN_RANGES = 4
 """A range is at most this fraction of the budget."""
 STALLED_MS = 2 * BUDGET_MS

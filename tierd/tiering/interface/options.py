@@ -125,7 +125,7 @@ def watch_options(watch: Watch) -> WatchOptions:
     )
 
 
-# --- options
+# --- The options of the process, and its startup messages.
 OWNER_CHECK_INTERVAL_MS = 10_000
 TOPIC_CHECK_INTERVAL_MS = 30_000
 """How often a writer checks that the objects of its topics exist."""

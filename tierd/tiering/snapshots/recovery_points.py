@@ -136,7 +136,7 @@ class HighWatermarkHistory:
         return samples.offsets[at], samples.times_ms[at]
 
 
-# --- recovery points
+# --- The recovery point of each partition.
 _KEEP_MS = 7 * 24 * HOUR_MS
 """How long a partition is reported after the broker has stopped leading it. The next leader's tierd may be down."""
 _MAX_CLOCK_STEPS = 16

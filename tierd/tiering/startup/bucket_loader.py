@@ -116,7 +116,7 @@ def plan_heads(
     return HeadPlan(tuple(outdated), known)
 
 
-# --- bucket loader
+# --- The load of all partitions.
 _LONG_PARTITIONS_AT_ONCE = 32
 """Each may need a whole page in memory, which takes about 5 MB with its listing."""
 _COMPLETE_PARTITIONS_AT_ONCE = 2

@@ -123,7 +123,7 @@ def _advance(old: PartitionState, update: PartitionUpdate, epoch: int) -> Partit
     )
 
 
-# --- object uploader
+# --- The upload of one object.
 _MAX_PARTS_IN_FLIGHT = 6
 """The parts have the priority of metadata, so that they pass segments. This leaves threads for other metadata."""
 _OBJECTS_PER_DATA_KEY = 10_000

@@ -254,7 +254,7 @@ class CoverageReader:
         return deadline_ms is not None and deadline_ms <= context.now_ms()
 
 
-# --- releaser
+# --- The release of the objects.
 _POLL = Backoff(100, 2_000)
 _STALL_MS = 120_000
 """With a few WAL intervals, how long a command waits for the next partition to release the objects."""

@@ -154,7 +154,7 @@ def _list_existing(replicas: Iterable[Replica]) -> list[PartitionId]:
     return existing
 
 
-# --- removed replicas
+# --- The removed replicas and their final logs.
 _CATALOG_KEY = "final_logs"
 _METADATA_LAG_MS = 5_000
 """How long another broker may still list a deleted topic. If it does after that, the replica was reassigned."""

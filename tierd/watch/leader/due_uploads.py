@@ -76,7 +76,7 @@ def _is_proper_part(span: Span, segment: SegmentView) -> bool:
     return is_inside and span != (segment.base, segment.next_base)
 
 
-# --- due uploads
+# --- The uploader's view of a partition.
 def segment_spanning(segments: Sequence[SegmentView], offset: int) -> SegmentView | None:
     """Return the segment that has records on both sides of *offset*."""
     return next((segment for segment in segments if segment.base < offset < segment.next_base), None)

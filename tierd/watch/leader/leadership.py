@@ -89,7 +89,7 @@ class ReleasedPartitions:
             self._is_running = False
 
 
-# --- leadership
+# --- The start and the end of a partition's uploads.
 _MIN_SHARED_PROBE = 3
 _PARTITIONS_PER_PROBE = 20
 """Listing a topic's heads pays off if at least one in this many of its partitions seems to have none."""

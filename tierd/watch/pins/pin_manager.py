@@ -118,7 +118,7 @@ def read_cluster_id(log_dir: Path, node_id: int, cluster_id: str) -> str:
     return meta.cluster_id or cluster_id
 
 
-# --- pin manager
+# --- The passes that pin and unpin segments.
 _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""

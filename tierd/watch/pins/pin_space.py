@@ -151,7 +151,7 @@ def forecast_space(
     return tuple(forecasts)
 
 
-# --- pin space warnings
+# --- The warnings.
 _UPLOAD_MS = 60_000
 """The time allowed for uploading a segment in normal operation."""
 

@@ -124,7 +124,7 @@ class FirstStartOffsets:
         self._confirmed.pop(part, None)
 
 
-# --- pin store
+# --- The pins of all partitions.
 @dataclass(frozen=True, slots=True)
 class SoleCopy:
     """A pinned segment that Kafka has deleted, so that the pin is the only local copy."""

@@ -179,7 +179,7 @@ class PinTurns:
         return True
 
 
-# --- replica pinner
+# --- The pins of one replica.
 _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
 
 

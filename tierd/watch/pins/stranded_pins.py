@@ -159,7 +159,7 @@ class UnconnectedPins:
         self.pins.discard(part, deleted)
 
 
-# --- stranded pins
+# --- The stranded pins of this node.
 _GRACE_ROUNDS = 4
 """In rounds of head write and bucket scan."""
 

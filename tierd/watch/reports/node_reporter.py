@@ -113,7 +113,7 @@ class StoppedTopicTracker:
         return tuple(self._known.values())
 
 
-# --- node reporter
+# --- The assembly of the report.
 @dataclass
 class NodeReporter(NodeReportWriter):
     context: TiererContext

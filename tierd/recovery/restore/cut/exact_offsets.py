@@ -220,7 +220,7 @@ class OffsetLogReader:
         return OffsetLogs(logs, inputs, self._partition_count)
 
 
-# --- exact offsets
+# --- The offsets of all groups at the cut.
 _MAX_POLL_MS = 60_000
 """How long before its time a snapshot may have read an offset."""
 

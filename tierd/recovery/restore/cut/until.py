@@ -149,7 +149,7 @@ def _list_times(header: BatchHeader, batch: bytes | memoryview) -> list[tuple[in
     return times or [(header.base_offset, header.max_timestamp_ms)]
 
 
-# --- cut finder
+# --- The search for each partition's cut.
 _NO_TARGET = CutTarget()
 
 

@@ -5,11 +5,11 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from kit.builders.remote_log import Rows
+from kit.builders.remote_log import Rows, list_segments
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
-from tierd.reader.catalog.segment_loader import list_segments, load_row
+from tierd.reader.catalog.segment_loader import load_row
 from tierd.remote import crc
 from tierd.remote.format.segment.keyring import KeyRing, load_key_ring
 from tierd.remote.object_keys import Keys, SegmentName

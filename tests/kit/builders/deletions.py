@@ -3,8 +3,9 @@
 from dataclasses import replace
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.builders.remote_log import list_segments
 from kit.harnesses.records import T0_MS
-from tierd.reader.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.reader.catalog.segment_loader import load_row, to_head_entry
 from tierd.remote.format.heads import Head, update_head
 from tierd.remote.format.topic_files import TopicFile, put_topic
 

@@ -16,6 +16,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import NO_LAYOUT, CatalogSegment, CopyState
+from tierd.reader.catalog.segment_loader import group_segments
 from tierd.remote import crc
 from tierd.remote.format.segment.manifest import IndexFiles, join_indexes
 from tierd.remote.format.views import EpochStart
@@ -40,6 +41,11 @@ def bare_segment(base: int, next_base: int, segment_id: Uuid, *epochs: tuple[int
         layout=NO_LAYOUT, largest_timestamp_ms=None, largest_timestamp_offset=None, append_ms=0,
         epochs=tuple(EpochStart(*one) for one in epochs),
     )  # fmt: skip
+
+
+def list_segments(store, keys, folder):
+    """List the segments under any folder in offset order, including incomplete ones."""
+    return group_segments(keys, store.list(folder))
 
 
 class Rows:

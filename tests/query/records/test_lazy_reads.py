@@ -10,6 +10,7 @@ import pytest
 
 from kit.builders.deletions import DeletionBucket
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.builders.remote_log import list_segments
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import keyed_log
@@ -22,7 +23,6 @@ from tierd.query.records.events import MissingRecords
 from tierd.query.records.resume_epochs import ResumeEpoch
 from tierd.query.records.selection import Selection
 from tierd.reader.catalog.schema import CatalogSegment
-from tierd.reader.catalog.segment_loader import list_segments
 from tierd.reader.inventory.partition_scanner import ScanDepth
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ObjectArchived

@@ -5,13 +5,13 @@ from contextlib import closing
 import pytest
 
 from kit.builders.competing_segments import PART, CompetingSegments
+from kit.builders.remote_log import list_segments
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.overlap_resolution import RunStart
 from tierd.reader.catalog.partition_loader import PartitionLoader
-from tierd.reader.catalog.segment_loader import list_segments
 from tierd.remote.format.heads import read_head
 from tierd.remote.stores.factory import Bucket
 

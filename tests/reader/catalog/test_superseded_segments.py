@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kit.builders.competing_segments import PART, CompetingSegments, write_log_dir
+from kit.builders.remote_log import list_segments
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
@@ -16,7 +17,7 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import DAY_MS
 from tierd.reader.catalog.catalog import Catalog
-from tierd.reader.catalog.segment_loader import list_segments, load_row
+from tierd.reader.catalog.segment_loader import load_row
 from tierd.reader.verify.findings import Verdict
 from tierd.remote.crc import crc32c
 from tierd.remote.format.views import EpochStart

@@ -7,7 +7,7 @@ import pytest
 
 from kit.builders.aiven_buckets import recorded_ring
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
-from kit.builders.remote_log import FAR, SMALL, Rows, content, run
+from kit.builders.remote_log import FAR, SMALL, Rows, content, list_segments, run
 from kit.builders.small_partitions import RequestLog
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS
@@ -15,7 +15,7 @@ from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tier
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import VerifyHarness, verdicts
 from tierd.base.errors import CorruptFile
-from tierd.reader.catalog.segment_loader import list_segments, load_row
+from tierd.reader.catalog.segment_loader import load_row
 from tierd.reader.segments.transactions import read_aborted
 from tierd.reader.verify.findings import Verdict
 from tierd.remote.format.segment.keyring import NO_KEYS

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from kit.builders.aiven_buckets import KEYS, TRANSFORMED, VARIANTS, recorded_bucket, recorded_ring
-from kit.builders.remote_log import FAR, Rows, content, run
+from kit.builders.remote_log import FAR, Rows, content, list_segments, run
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.lost_segments import find_faults
-from tierd.reader.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.reader.catalog.segment_loader import load_row, to_head_entry
 from tierd.reader.listing.folders import list_objects
 from tierd.reader.segments.producer_state import load_seed
 from tierd.remote import crc

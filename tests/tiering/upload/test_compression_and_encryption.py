@@ -8,7 +8,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.aiven_buckets import TRANSFORMED, VARIANTS, manifests
-from kit.builders.remote_log import FAR, content
+from kit.builders.remote_log import FAR, content, list_segments
 from kit.checkers import aiven_decoder
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
@@ -18,7 +18,7 @@ from tierd.base.errors import CorruptFile
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import KIB, MIB
 from tierd.reader.catalog.lost_segments import find_faults
-from tierd.reader.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.reader.catalog.segment_loader import load_row, to_head_entry
 from tierd.reader.listing.folders import list_objects
 from tierd.remote.crc import crc32c
 from tierd.remote.format.segment.keyring import KeyRing

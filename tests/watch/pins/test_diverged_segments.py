@@ -3,11 +3,12 @@
 from pathlib import Path
 
 from kit.builders.plugin_bucket import PartitionBuilder
+from kit.builders.remote_log import list_segments
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.reader.catalog.remote_segment import RemoteSegment
-from tierd.reader.catalog.segment_loader import list_segments, load_row
+from tierd.reader.catalog.segment_loader import load_row
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.posix_disk import PosixDisk

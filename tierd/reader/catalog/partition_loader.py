@@ -44,8 +44,7 @@ from tierd.reader.catalog.segment_loader import (
     ListedSegment,
     entry_of_manifest,
     group_segments,
-    load_row,
-    rows_from_head,
+    load_rows,
 )
 from tierd.remote.errors import NotFound
 from tierd.remote.format.documents import NewerFormat
@@ -70,18 +69,14 @@ class FaultySegment:
 
 @dataclass(frozen=True, slots=True)
 class LoadedPartition:
+    """The result of loading a partition, or one of its pages."""
+
     authoritative: tuple[CatalogSegment, ...]
     """Ascending. Without overlap, unless the loader is read-only."""
     superseded: tuple[CatalogSegment, ...]
     """The partition's owner schedules these for deletion."""
     faulty: tuple[FaultySegment, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LoadedPage:
-    superseded: tuple[CatalogSegment, ...]
-    """The partition's owner schedules these for deletion."""
-    faulty: tuple[FaultySegment, ...]
+    """Only those that have offsets from the log start offset on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +99,13 @@ class _CatalogRows:
             interrupted_ids=frozenset(row.remote.segment_id for row in rows if row.state is CopyState.COPY_STARTED),
         )
 
-    def has(self, segment_id: Uuid) -> bool:
-        return segment_id in self.known_ids or segment_id in self.interrupted_ids
+    def select_known(self, rows: Iterable[CatalogSegment]) -> tuple[CatalogSegment, ...]:
+        ids = self.known_ids | self.interrupted_ids
+        return tuple(row for row in rows if row.remote.segment_id in ids)
+
+    def select_new(self, rows: Iterable[CatalogSegment]) -> list[CatalogSegment]:
+        """The interrupted uploads count as new."""
+        return [row for row in rows if row.remote.segment_id not in self.known_ids]
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,20 +161,13 @@ class PartitionLoader:
         else:
             has_claims = bool(runs) and not criteria.is_watch_mode
             criteria = replace(criteria, has_all_claims=has_claims)
-        selection = self._select(candidates, criteria)
+        loaded = _build_result(self._select(candidates, criteria), intruding, new, faults, head)
 
-        deleted_ids = _find_deleted_entries(new, head)
-        authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted_ids)
-        added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
         self.catalog.pages.add_unloaded(part, unloaded)
-        self._store(part, listed, head, added)
+        self._store(part, listed, head, existing.select_new(loaded.authoritative))
         if not is_last_writer:
             self.catalog.pages.set_unloaded(part, unloaded)
-
-        superseded = [row for row in (*selection.superseded, *intruding) if row.remote.segment_id not in deleted_ids]
-        if is_head_corrupt:
-            superseded = [row for row in superseded if existing.has(row.remote.segment_id)]
-        return LoadedPartition(authoritative, tuple(superseded), _list_faulty(authoritative, faults, head))
+        return replace(loaded, superseded=existing.select_known(loaded.superseded)) if is_head_corrupt else loaded
 
     def load_page(
         self,
@@ -185,7 +178,7 @@ class PartitionLoader:
         *,
         node: int | None,
         on_corrupt: Callable[[str], None],
-    ) -> LoadedPage | None:
+    ) -> LoadedPartition | None:
         """Load an unloaded page, given the listed *objects* at its offsets. Return None if it is no longer unloaded.
 
         *node* is the watched broker, in watch mode. If the page is corrupt, *on_corrupt* receives the error, and the
@@ -212,22 +205,15 @@ class PartitionLoader:
         criteria = OverlapCriteria.of(head, runs, faults)
         if is_corrupt:
             criteria = _without_head(replace(criteria, head_epoch=None), existing, is_head_corrupt=True)
-        selection = select_segments(candidates, criteria)
+        loaded = _build_result(select_segments(candidates, criteria), intruding, new, faults, head)
 
-        deleted_ids = _find_deleted_entries(new, head)
-        authoritative = [row for row in selection.authoritative if row.remote.segment_id not in deleted_ids]
-        added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
-        superseded = [row for row in (*selection.superseded, *intruding) if row.remote.segment_id not in deleted_ids]
-        if not catalog.store_page(
-            part, page, added, [row for row in superseded if existing.has(row.remote.segment_id)]
-        ):
+        known_superseded = existing.select_known(loaded.superseded)
+        if not catalog.store_page(part, page, existing.select_new(loaded.authoritative), known_superseded):
             return None
         catalog.pages.record_unchanged(part, [] if is_corrupt else [(page, head.entries)])
         if (row := catalog.partition(part)) is not None and (row.log_start or 0) > page.start:
             catalog.release(part, row.log_start or 0, self.now_ms())
-        if is_corrupt:
-            superseded = [row for row in superseded if existing.has(row.remote.segment_id)]
-        return LoadedPage(tuple(superseded), _list_faulty(authoritative, faults, head))
+        return replace(loaded, superseded=known_superseded) if is_corrupt else loaded
 
     def _describe_as_head(self, row: CatalogPartition, page: Page, node: int | None) -> Head:
         """Return what a head with only *page* would record now. No run is later than its writer, the owner."""
@@ -272,18 +258,9 @@ class PartitionLoader:
         self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known_ids: set[Uuid]
     ) -> list[CatalogSegment]:
         """Return rows for the committed segments that the catalog lacks, including those that only the head has."""
-        head_entries = {} if head is None else {entry.segment_id: entry for entry in head.entries}
-        new = []
-        for segment in listed:
-            if segment.name.segment_id not in known_ids:
-                row = load_row(self.bucket.store, self.bucket.keys, segment, head_entries)
-                if row is not None:
-                    new.append(row)
-
+        new = load_rows(self.bucket, listed, head, except_for=known_ids)
         gaps_in_head: list[Span] = []
         if head is not None:
-            loaded_ids = known_ids | {row.remote.segment_id for row in new}
-            new += rows_from_head(self.bucket.keys, head, except_for=loaded_ids)
             gaps_in_head = [(gap.start, gap.stop) for gap in head.gaps]
             self.catalog.gaps.add(part, gaps_in_head)
 
@@ -390,24 +367,26 @@ def _without_head(criteria: OverlapCriteria, existing: _CatalogRows, *, is_head_
     return replace(criteria, in_earlier_head=from_earlier_heads, has_owner=criteria.has_owner or is_head_corrupt)
 
 
-def _find_deleted_entries(new: Sequence[CatalogSegment], head: Head | None) -> set[Uuid]:
-    """Return the expired segments that the head still lists after their objects were deleted. They are not lost."""
-    stored_from = 0 if head is None else head.stored_from
-    return {row.remote.segment_id for row in new if row.remote.next_base <= stored_from and _is_head_only(row)}
+def _build_result(
+    selection: SegmentSelection,
+    intruding: Sequence[CatalogSegment],
+    new: Sequence[CatalogSegment],
+    faults: Mapping[Uuid, Fault],
+    head: Head | None,
+) -> LoadedPartition:
+    """Omit the expired segments that the head still lists after their objects were deleted. They are not lost."""
+    log_start, stored_from = (0, 0) if head is None else (head.log_start, head.stored_from)
+    deleted_ids = {row.remote.segment_id for row in new if row.remote.next_base <= stored_from and _is_head_only(row)}
+    authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted_ids)
+    superseded = tuple(row for row in (*selection.superseded, *intruding) if row.remote.segment_id not in deleted_ids)
+    lost = (row for row in authoritative if row.remote.segment_id in faults and row.remote.next_base > log_start)
+    faulty = tuple(FaultySegment(row, faults[row.remote.segment_id]) for row in lost)
+    return LoadedPartition(authoritative, superseded, faulty)
 
 
 def _is_head_only(row: CatalogSegment) -> bool:
     """Return whether the segment should have objects, but its row comes from the head's entry alone."""
     return row.remote.size_bytes > 0 and row.manifest_bytes == 0
-
-
-def _list_faulty(
-    authoritative: Sequence[CatalogSegment], faults: Mapping[Uuid, Fault], head: Head | None
-) -> tuple[FaultySegment, ...]:
-    """Return the authoritative segments that cannot be read, and have offsets from the log start offset on."""
-    log_start = 0 if head is None else head.log_start
-    faulty = (row for row in authoritative if row.remote.segment_id in faults and row.remote.next_base > log_start)
-    return tuple(FaultySegment(row, faults[row.remote.segment_id]) for row in faulty)
 
 
 def _describe_conflict(current: Sequence[CatalogSegment], owned: Sequence[CatalogSegment]) -> str | None:

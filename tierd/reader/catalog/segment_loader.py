@@ -1,7 +1,7 @@
 """Builds catalog rows for remote segments from object listings, manifests and head entries. Blocking."""
 
 import logging
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, pairwise, takewhile
@@ -18,7 +18,7 @@ from tierd.remote.format.documents import retry_if_corrupt
 from tierd.remote.format.head_pages import HeadEntry, Page
 from tierd.remote.format.heads import ALL_OFFSETS, Head
 from tierd.remote.format.segment.manifest import IndexLayout, Manifest, SegmentExtras, from_metadata, parse_manifest
-from tierd.remote.object_keys import OFFSET_DIGITS, Keys, ObjectKind, SegmentName, SegmentObject
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.store import ByteRange, ObjectInfo, ObjectStore
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import SegmentView
@@ -41,18 +41,19 @@ class ListedSegment:
         return len(self.objects) == len(ObjectKind)
 
 
-def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[ListedSegment]:
-    """List the segments under a topic or partition *folder* in offset order, including incomplete ones."""
-    return group_segments(keys, store.list(folder, start_after=start_after))
+def list_partition(
+    bucket: Bucket, topic: str, part: PartitionId, start: int = 0, stop: int = ALL_OFFSETS, omitted: Iterable[Page] = ()
+) -> list[ListedSegment]:
+    """List the segments with base offsets in [start, stop), including incomplete ones, in offset order.
 
-
-def list_outside(store: ObjectStore, keys: Keys, folder: str, pages: Iterable[Page]) -> list[ListedSegment]:
-    """List the segments in a partition's *folder*, except those that begin at the offsets of *pages*."""
+    The offsets of the *omitted* pages are not listed.
+    """
+    keys, name = bucket.keys, (topic, part.topic_id, part.partition)
     listed: list[ObjectInfo] = []
-    for start, stop in uncovered((page.span for page in pages), 0, ALL_OFFSETS):
-        begin, end = (f"{folder}{offset:0{OFFSET_DIGITS}d}" for offset in (start, stop))
-        objects = store.list(folder, start_after=begin if start else None)
-        listed += objects if stop == ALL_OFFSETS else takewhile(partial(_is_before, end), objects)
+    for first, end in uncovered((page.span for page in omitted), start, stop):
+        start_after = keys.at_base(*name, first) if first else None
+        objects = bucket.store.list(keys.partition_folder(*name), start_after=start_after)
+        listed += objects if end == ALL_OFFSETS else takewhile(partial(_is_before, keys.at_base(*name, end)), objects)
     return group_segments(keys, listed)
 
 
@@ -82,6 +83,18 @@ def load_row(
         manifest_bytes = found.objects[ObjectKind.MANIFEST].size
         return _from_entry(found.name, stem, entry, log_info, indexes, manifest_bytes)
     return _from_manifest(store, found.name, stem, log_info, indexes)
+
+
+def load_rows(
+    bucket: Bucket, listed: Iterable[ListedSegment], head: Head | None, *, except_for: Collection[Uuid] = ()
+) -> list[CatalogSegment]:
+    """Return the candidates for `select_segments`: the committed *listed* segments, and the head's other entries."""
+    entries = {} if head is None else {entry.segment_id: entry for entry in head.entries}
+    wanted = (found for found in listed if found.name.segment_id not in except_for)
+    rows = [row for found in wanted if (row := load_row(bucket.store, bucket.keys, found, entries)) is not None]
+    if head is not None:
+        rows += rows_from_head(bucket.keys, head, except_for={*except_for, *(row.remote.segment_id for row in rows)})
+    return rows
 
 
 def _is_before(key: str, info: ObjectInfo) -> bool:

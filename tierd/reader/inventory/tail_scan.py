@@ -14,7 +14,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.schema import CatalogPartition, CopyState
-from tierd.reader.catalog.segment_loader import list_segments
+from tierd.reader.catalog.segment_loader import list_partition
 from tierd.reader.catalog.unloaded_pages import ScanNeeded
 from tierd.reader.inventory.head_summary import HeadSummary, parse_entry
 from tierd.reader.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
@@ -130,12 +130,11 @@ def _scan_from(
     scanner: PartitionScanner, head: HeadSummary, entries: tuple[HeadEntry, ...], runs_after: RunsAfter
 ) -> PartitionInventory:
     """Scan the partition as if it began with the head's last *entries*."""
-    start, store, keys = entries[0].base, scanner.bucket.store, scanner.bucket.keys
-    folder = keys.partition_folder(head.topic, head.topic_id, head.partition)
-    listed = list_segments(store, keys, folder, start_after=f"{folder}{start:020}")
+    part, start = PartitionId(head.topic_id, head.partition), entries[0].base
+    listed = list_partition(scanner.bucket, head.topic, part, start)
     log_start = max(start, head.log_start)
     tail_head = replace(head.with_entries(entries), log_start=log_start, begun_at=log_start)
-    return scanner.scan(PartitionId(head.topic_id, head.partition), listed, tail_head, runs_after, from_base=start)
+    return scanner.scan(part, listed, tail_head, runs_after, from_base=start)
 
 
 def _has_reused_offsets(head: HeadSummary, runs_after: RunsAfter) -> bool:

@@ -17,7 +17,7 @@ from tierd.reader.catalog.overlap_resolution import (
     select_segments,
 )
 from tierd.reader.catalog.schema import CatalogSegment
-from tierd.reader.catalog.segment_loader import ListedSegment, list_segments, load_row, rows_from_head
+from tierd.reader.catalog.segment_loader import list_partition, load_rows
 from tierd.reader.listing.folders import PartitionKey, list_partitions
 from tierd.reader.segments.log_stream import stoppable_group
 from tierd.remote.format.claims import OwnerClaim
@@ -116,9 +116,8 @@ def _read_end(bucket: Bucket, key: PartitionKey, runs: Sequence[RunStart], count
         raise
     except CorruptFile:
         head, listed_from = None, 0
-    folder = key.folder(bucket.keys)
-    listed = list_segments(bucket.store, bucket.keys, folder, start_after=f"{folder}{listed_from:020}")
-    rows = _load_rows(bucket, listed, head)
+    listed = list_partition(bucket, key.topic, key.part, listed_from)
+    rows = load_rows(bucket, listed, head)
     faults = find_faults(rows, (info for segment in listed for info in segment.objects.values()))
     selection = select_segments(rows, replace(OverlapCriteria.of(head, runs, faults), has_owner=True))
     end = selection.copied_to or 0
@@ -159,11 +158,3 @@ def _find_recent_start(head: Head, runs: Sequence[RunStart], count: int) -> int:
     end = limit_to_own_run(head, runs).end_offset
     bases = [entry.base for entry in head.entries if entry.size_bytes and entry.next_base <= end]
     return bases[-count] if len(bases) >= count else 0
-
-
-def _load_rows(bucket: Bucket, listed: Sequence[ListedSegment], head: Head | None) -> list[CatalogSegment]:
-    entries = {} if head is None else {entry.segment_id: entry for entry in head.entries}
-    rows = [row for item in listed if (row := load_row(bucket.store, bucket.keys, item, entries)) is not None]
-    if head is not None:
-        rows += rows_from_head(bucket.keys, head, except_for={row.remote.segment_id for row in rows})
-    return rows

@@ -38,7 +38,7 @@ from tierd.base.offset_ranges import intersect, subtract, uncovered
 from tierd.config.topic_settings import TopicSettings
 from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
 from tierd.reader.catalog.overlap_resolution import find_unique_offsets
-from tierd.reader.catalog.segment_loader import ListedSegment, list_segments, load_row, to_head_entry
+from tierd.reader.catalog.segment_loader import ListedSegment, list_partition, load_row, to_head_entry
 from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.segment_list import SegmentTable
 from tierd.reader.segment_download import fetch_segment
@@ -275,8 +275,7 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
 
 def _delete_kept_segments(bucket: Bucket, item: TruncatedLog, from_base: int) -> None:
     """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
-    keys, name = bucket.keys, (item.topic, item.topic_id, item.partition)
-    listed = list_segments(bucket.store, keys, keys.partition_folder(*name), start_after=keys.at_base(*name, from_base))
+    listed = list_partition(bucket, item.topic, PartitionId(item.topic_id, item.partition), from_base)
     kept_ids = set(item.kept_segments)
     kept = [found for found in listed if found.name.segment_id in kept_ids]
     later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]

@@ -18,7 +18,7 @@ from tierd.config.topic_names import is_repartition_topic
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.lost_segments import LostSegments
 from tierd.reader.catalog.overlap_resolution import list_run_starts
-from tierd.reader.catalog.partition_loader import FaultySegment, LoadedPage, PartitionLoader
+from tierd.reader.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
 from tierd.reader.catalog.segment_loader import resolve_interrupted_upload, server_time_ms
 from tierd.reader.catalog.status_queries import (
@@ -69,7 +69,7 @@ class OwnedPages(PageLoader):
         """Each receives a partition when it is completely loaded, or one of its pages has had a lost segment."""
         self.repair: Callable[[Sequence[FaultySegment]], Awaitable[None]] | None = None
         """Repairs what it can of the segments that were just recorded as lost."""
-        self._results: deque[tuple[PartitionId, LoadedPage]] = deque()
+        self._results: deque[tuple[PartitionId, LoadedPartition]] = deque()
         """What threads have loaded, until the event loop has recorded it."""
         self._reported_ms = context.clock.monotonic_ms()
         self.loads_in_background = True

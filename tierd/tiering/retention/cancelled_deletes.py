@@ -27,7 +27,6 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
 
 from tierd.base.clock_guard import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.ids import PartitionId, TopicPartition
@@ -36,7 +35,7 @@ from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.topic_settings import TopicSettings
 from tierd.reader.catalog.overlap_resolution import select_put_back
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
-from tierd.reader.catalog.segment_loader import group_segments, load_row
+from tierd.reader.catalog.segment_loader import list_partition, load_row
 from tierd.reader.catalog.segment_scans import iter_ids
 from tierd.remote.format.heads import Expiry
 from tierd.remote.transfer.priority import Priority
@@ -265,10 +264,8 @@ class DeleteCanceller:
         refused = {row.remote.segment_id for row in context.refusals.list_segments() if row.released_ms is not None}
         known_ids = in_catalog - refused
 
-        folder = keys.partition_folder(view.name.topic, view.id.topic_id, view.id.partition)
-        stop_key = keys.at_base(view.name.topic, view.id.topic_id, view.id.partition, stop)
-        objects = takewhile(lambda info: info.key < stop_key, store.list(folder))
-        unknown = [listed for listed in group_segments(keys, objects) if listed.name.segment_id not in known_ids]
+        listed = list_partition(context.bucket, view.name.topic, view.id, stop=stop)
+        unknown = [found for found in listed if found.name.segment_id not in known_ids]
         with context.bucket.transfers.group() as group:
             rows = group.imap(partial(load_row, store, keys, head_entries={}), unknown)
             return [row for row in rows if row is not None]

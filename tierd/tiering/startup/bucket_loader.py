@@ -18,7 +18,7 @@ from tierd.reader.catalog.lost_segments import LostSegments
 from tierd.reader.catalog.overlap_resolution import list_run_starts
 from tierd.reader.catalog.partition_loader import LoadedPartition, PartitionLoader, list_needed, read_head_end
 from tierd.reader.catalog.schema import CopyState
-from tierd.reader.catalog.segment_loader import ListedSegment, group_segments, list_outside
+from tierd.reader.catalog.segment_loader import ListedSegment, group_segments, list_partition
 from tierd.reader.listing.folders import is_small_topic, list_partitions, list_topics
 from tierd.remote.format.claims import OwnerClaim
 from tierd.remote.format.documents import NewerFormat
@@ -196,8 +196,7 @@ class BucketLoader:
 
         def load_long(key: HeadKey) -> LoadedPartition:
             head = self._read_head(key)
-            folder = keys.partition_folder(key.topic, key.topic_id, key.partition)
-            listed = list_outside(self.bucket.store, keys, folder, () if head is None else head.omitted_pages)
+            listed = list_partition(self.bucket, key.topic, key.part, omitted=head.omitted_pages if head else ())
             return self._load(key.part, [*listed, *by_part.get(key.part, ())], head)
 
         window = _COMPLETE_PARTITIONS_AT_ONCE if self.local is None else _LONG_PARTITIONS_AT_ONCE

@@ -19,7 +19,7 @@ from tierd.reader.catalog.overlap_resolution import epoch_at
 from tierd.reader.catalog.partition_loader import END_SEGMENTS, PartitionLoader
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment
-from tierd.reader.catalog.segment_loader import list_segments, server_time_ms
+from tierd.reader.catalog.segment_loader import list_partition, server_time_ms
 from tierd.reader.catalog.segment_totals import HAS_RECORDS
 from tierd.reader.segments.producer_state import load_seed
 from tierd.reader.segments.transactions import list_open
@@ -238,9 +238,8 @@ def find_sole_copies_without_catalog(
 
 
 def _load_partition(bucket: Bucket, catalog: Catalog, clock: Clock, view: PartitionView) -> None:
-    name = (view.name.topic, view.id.topic_id, view.id.partition)
-    stored = read_head(bucket.store, bucket.keys, *name)
-    listed = list_segments(bucket.store, bucket.keys, bucket.keys.partition_folder(*name))
+    stored = read_head(bucket.store, bucket.keys, view.name.topic, view.id.topic_id, view.id.partition)
+    listed = list_partition(bucket, view.name.topic, view.id)
     loader = PartitionLoader(bucket, catalog, partial(server_time_ms, bucket.store, clock), is_read_only=True)
     loader.load(view.id, listed, None if stored is None else stored.head)
 

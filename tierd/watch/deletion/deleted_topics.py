@@ -18,7 +18,7 @@ from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.partition_loader import PartitionLoader
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
-from tierd.reader.catalog.segment_loader import ListedSegment, list_segments, load_row, row_from_head, to_head_entry
+from tierd.reader.catalog.segment_loader import ListedSegment, list_partition, load_row, row_from_head, to_head_entry
 from tierd.reader.catalog.status_queries import RefusedDeletes
 from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.head_summary import HeadSummary
@@ -338,7 +338,7 @@ class LeaderlessRetention:
         stored = read_head(store, keys, name.topic, part.topic_id, part.partition)
         if stored is None or (stored.head.node is None and not is_displaced(name.topic, part.topic_id)):
             return RetentionPass(None if stored is None else stored.head)
-        listed = list_segments(store, keys, keys.partition_folder(name.topic, part.topic_id, part.partition))
+        listed = list_partition(self.bucket, name.topic, part)
         if not stored.head.released_to:  # anything below the log start offset is a gap fill since the head was read
             listed = [segment for segment in listed if segment.name.base >= stored.head.log_start]
         self._load(part, stored.head, listed)

@@ -17,7 +17,7 @@ from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.partition_loader import PartitionLoader, list_needed, read_head_end
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CopyState
-from tierd.reader.catalog.segment_loader import ListedSegment, list_outside
+from tierd.reader.catalog.segment_loader import ListedSegment, list_partition
 from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.reader.segments.segment_objects import read_epoch_checkpoint
 from tierd.remote.errors import ClaimLost
@@ -154,9 +154,7 @@ class LeaderTakeover:
         self.catalog.mark_delete_started(*released, due_ms=now_ms + self.keep_ms)
 
     def _list(self, name: TopicPartition, part: PartitionId, head: Head | None) -> Sequence[ListedSegment]:
-        store, keys = self.bucket.store, self.bucket.keys
-        folder = keys.partition_folder(name.topic, part.topic_id, part.partition)
-        return list_outside(store, keys, folder, () if head is None else head.omitted_pages)
+        return list_partition(self.bucket, name.topic, part, omitted=() if head is None else head.omitted_pages)
 
     def _read_head(self, name: TopicPartition, part: PartitionId, local_start: int) -> tuple[StoredHead | None, bool]:
         """Return the head, and whether it or a page is corrupt. The manifests are used in place of that."""

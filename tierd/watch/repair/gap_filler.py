@@ -23,7 +23,7 @@ from tierd.base.text import counted
 from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
 from tierd.reader.catalog.overlap_resolution import OverlapCriteria, select_segments
 from tierd.reader.catalog.remote_segment import RemoteSegment
-from tierd.reader.catalog.segment_loader import list_segments, load_row, row_from_head, rows_from_head, to_head_entry
+from tierd.reader.catalog.segment_loader import list_partition, load_rows, row_from_head, to_head_entry
 from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.remote.errors import ClaimLost
@@ -255,12 +255,10 @@ class GapFiller:
 
     def _list_archived(self, head: Head, gap_start: int) -> list[RemoteSegment]:
         """Return the authoritative segments. From the gap on, they include those that the head does not list."""
-        store, keys, part = self.context.bucket.store, self.context.bucket.keys, self.part
-        folder = keys.partition_folder(self.name.topic, part.topic_id, part.partition)
+        bucket, named = self.context.bucket, {entry.segment_id for entry in head.entries}
         start = max((entry.next_base for entry in head.entries if entry.next_base <= gap_start), default=0)
-        listed, named = list_segments(store, keys, folder, f"{folder}{start:020}"), {e.segment_id for e in head.entries}
-        unlisted = (load_row(store, keys, found, {}) for found in listed if found.name.segment_id not in named)
-        rows = [*rows_from_head(keys, head, except_for=()), *filter(None, unlisted)]
+        listed = list_partition(bucket, self.name.topic, self.part, start)
+        rows = load_rows(bucket, (found for found in listed if found.name.segment_id not in named), head)
         return [row.remote for row in select_segments(rows, OverlapCriteria.of(head, ())).authoritative]
 
     def _is_divergent(

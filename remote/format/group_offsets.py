@@ -1,7 +1,9 @@
 """Committed offsets in the bucket: tierd's own group files, and the snapshots of a Kafka cluster's groups."""
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import zstandard
@@ -9,17 +11,22 @@ import zstandard
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, list_some, printable
+from tierd.remote.errors import NotFound
 from tierd.remote.format.documents import (
     MAX_ROWS_PER_LINE,
     VERSION,
+    NewerFormat,
     check_version,
     describe_parse_error,
     read_lines,
+    retry_if_corrupt,
     write_lines,
 )
 from tierd.remote.format.kafka_snapshots import ReadState, list_snapshots, read_snapshots
-from tierd.remote.object_keys import KafkaSeries, Keys
+from tierd.remote.object_keys import KafkaSeries, Keys, NumberedKey, Series
 from tierd.remote.store import ObjectStore
+
+log = logging.getLogger(__name__)
 
 
 # --- Group files: backups of committed consumer offsets in the bucket, for recovery after the local disks are lost.
@@ -160,6 +167,34 @@ def _parse_row(row: list[Any], log_epoch: int | None) -> GroupOffset:
         int(rest[0]) if rest else None,
         None if log_epoch is None else int(log_epoch),
     )
+
+
+class StoredGroupFile(NamedTuple):
+    epoch: int
+    """That of the run that wrote it."""
+    raw: bytes
+    file: GroupFile
+
+
+def read_group_files(store: ObjectStore, keys: Keys, *, logs_corrupt: bool = True) -> Iterator[StoredGroupFile]:
+    """Yield the valid group files, newest first. Blocking. Raises NewerFormat, RemoteUnavailable."""
+
+    def read(key: str, epoch: int) -> StoredGroupFile:
+        raw = store.get(key)
+        return StoredGroupFile(epoch, raw, parse_groups(raw, key))
+
+    for key in sorted((info.key for info in store.list(keys.numbered_folder(Series.GROUPS))), reverse=True):
+        if not isinstance(name := keys.parse(key), NumberedKey):
+            continue
+        try:
+            yield retry_if_corrupt(partial(read, key, name.epoch))
+        except NotFound:
+            continue  # pruned since the listing
+        except NewerFormat:
+            raise
+        except CorruptFile as error:
+            if logs_corrupt:
+                log.error("a backup of group offsets is corrupt; trying an older one: %s", error)
 
 
 # --- What a groups snapshot records besides committed offsets (LAYOUT.md, "Kafka snapshots").

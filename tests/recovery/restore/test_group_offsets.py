@@ -48,6 +48,15 @@ def test_newest_valid_backup_before_the_time_is_selected() -> None:
     }
 
 
+def test_one_corrupt_response_does_not_select_an_older_backup(monkeypatch) -> None:
+    bucket = bucket_of([])
+    for sequence, taken_ms in enumerate((100, 200)):
+        put_backup(bucket, 1, sequence, encode_groups(taken_ms, [GroupOffsets("g", (COMMITTED,))]))
+    get, corrupt = bucket.store.get, [b"broken"]
+    monkeypatch.setattr(bucket.store, "get", lambda key: corrupt.pop() if corrupt else get(key))
+    assert find_offsets_backup(bucket, None).taken_ms == 200
+
+
 def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
     part = PartitionBuilder("t")
     for number in range(4):

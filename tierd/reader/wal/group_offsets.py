@@ -18,10 +18,10 @@ from tierd.reader.wal.tail import WalTail
 from tierd.remote.errors import NotFound
 from tierd.remote.format.claims import OwnerClaim, is_mirror_run, list_runs_ignoring_wal
 from tierd.remote.format.documents import NewerFormat
-from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, encode_groups, parse_groups
+from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, encode_groups, read_group_files
 from tierd.remote.format.wal.objects import Preamble, read_preamble
 from tierd.remote.format.wal.sections import GROUPS, GroupSection, parse_group_section
-from tierd.remote.object_keys import WAL_START, NumberedKey, Series, WalPosition
+from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.stores.factory import Bucket
 
 _WITHOUT_WAL = 2**63 - 1
@@ -171,17 +171,8 @@ class _NewestOffsets:
 
 
 def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
-    listed = [info.key for info in bucket.store.list(bucket.keys.numbered_folder(Series.GROUPS))]
-    for key in sorted(listed, reverse=True):
-        if type(name := bucket.keys.parse(key)) is not NumberedKey:
-            continue
-        try:
-            file = parse_groups(bucket.store.get(key), key)
-        except NewerFormat:
-            raise
-        except NotFound, CorruptFile:
-            continue
-        return GroupVersion.of_file(name.epoch, file.revision), file
+    for epoch, _, file in read_group_files(bucket.store, bucket.keys, logs_corrupt=False):
+        return GroupVersion.of_file(epoch, file.revision), file
     return NO_VERSION, GroupFile(0, ())
 
 

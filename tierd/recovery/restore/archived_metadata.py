@@ -1,6 +1,5 @@
 """Reads the group offsets and Kafka topic settings that a restore brings back. Blocking."""
 
-import logging
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -10,15 +9,15 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.errors import AccessRefused, NotFound, ObjectArchived
 from tierd.remote.format.acl_quota_files import parse_access
-from tierd.remote.format.documents import NewerFormat, retry_if_corrupt
+from tierd.remote.format.documents import retry_if_corrupt
 from tierd.remote.format.group_offsets import (
     GroupFile,
     GroupInventory,
     GroupOffset,
     GroupOffsets,
     add_missing_offsets,
-    parse_groups,
     parse_kafka_groups,
+    read_group_files,
     read_kafka_group_offsets,
 )
 from tierd.remote.format.kafka_snapshots import (
@@ -36,8 +35,6 @@ from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.stores.factory import Bucket
 from tierd.tiering.snapshots.backups import has_promotion_backup, list_files
 from tierd.tiering.snapshots.restore_policy import ArchivedAccess, merge_group_files
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +89,7 @@ def add_deleted_offsets(
     for group in newest.groups:
         offsets[group.group] += group.offsets
     known = {(group, entry.topic_id, entry.partition) for group, entries in offsets.items() for entry in entries}
-    for file in _files(bucket) if pending else ():
+    for file in _read_backups(bucket) if pending else ():
         if until_ms is not None and file.taken_ms > until_ms:
             continue
         reached = (topic for topic in pending if topic.created_ms <= file.taken_ms < (topic.deleted_ms or 0))
@@ -117,25 +114,15 @@ def find_offsets_backup(bucket: Bucket, until_ms: int | None) -> GroupFile | Non
     """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be reset. Return
     None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable."""
     last = None
-    for file in _files(bucket):
-        last = file
-        if until_ms is None or file.taken_ms <= until_ms:
+    for last in _read_backups(bucket):
+        if until_ms is None or last.taken_ms <= until_ms:
             break
     return last
 
 
-def _files(bucket: Bucket) -> Iterator[GroupFile]:
+def _read_backups(bucket: Bucket) -> Iterator[GroupFile]:
     """Yield the valid backups, newest first."""
-    for written in reversed(list_files(bucket, Series.GROUPS)):
-        key = bucket.keys.numbered(Series.GROUPS, written.epoch, written.sequence)
-        try:
-            yield _with_log_epoch(parse_groups(bucket.store.get(key), key), written.epoch)
-        except NotFound:
-            continue
-        except NewerFormat:
-            raise
-        except CorruptFile as error:
-            log.warning("skipping a corrupt group offsets backup: %s", error)
+    return (_with_log_epoch(stored.file, stored.epoch) for stored in read_group_files(bucket.store, bucket.keys))
 
 
 def _with_log_epoch(file: GroupFile, epoch: int) -> GroupFile:

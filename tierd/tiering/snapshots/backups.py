@@ -16,7 +16,7 @@ from tierd.remote.format.acl_quota_files import parse_access, to_follows_metadat
 from tierd.remote.format.claims import list_claimed_epochs, read_claim
 from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.failures import BUCKET_ERRORS
-from tierd.remote.format.group_offsets import parse_groups
+from tierd.remote.format.group_offsets import parse_groups, read_group_files
 from tierd.remote.format.kafka_snapshots import KEEP_HOURS, KEEP_NEWEST
 from tierd.remote.object_keys import NumberedKey, Series
 from tierd.remote.stores.factory import Bucket
@@ -160,20 +160,7 @@ def describe_access_backup(bucket: Bucket) -> StoredAccessBackup | None:
 
 def read_groups_backup(bucket: Bucket) -> bytes | None:
     """Return the newest valid backup of group offsets, or None. Raises NewerFormat, RemoteUnavailable."""
-    for file in reversed(list_files(bucket, Series.GROUPS)):
-        key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
-        try:
-            raw = bucket.store.get(key)
-            parse_groups(raw, key)
-        except NotFound:
-            continue
-        except NewerFormat:
-            raise
-        except CorruptFile as error:
-            log.error("a backup of group offsets is corrupt; trying an older one: %s", error)
-        else:
-            return raw
-    return None
+    return next((stored.raw for stored in read_group_files(bucket.store, bucket.keys)), None)
 
 
 def read_access_backup(bucket: Bucket) -> bytes | None:

@@ -71,3 +71,7 @@ class PartitionId:
 
     def __str__(self) -> str:
         return f"{self.topic_id}-{self.partition}"
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        return cls(Uuid.parse(text[:ID_CHARS]), int(text[ID_CHARS + 1 :]))

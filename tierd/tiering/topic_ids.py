@@ -13,7 +13,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.ids import Uuid
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.format.topic_files import (
     BatchFingerprint,
@@ -26,6 +26,7 @@ from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import DELETE_HORIZON, HEADER_BYTES, LENGTH_END, MAGIC
 from tierd.storage.fs.directory_lock import identify_directory
+from tierd.storage.fs.node_and_topic_ids import generate_id
 from tierd.storage.recovery.directory_inspection import resolve_files
 
 log = logging.getLogger(__name__)
@@ -80,7 +81,7 @@ def resolve_topic_id(
             for number, path in directories.items()
         ]
         observed = ObservedTopic(logs=logs, cluster_id=cluster_id, kafka_topic_id=kafka_topic_id, watched=watched)
-        decision = decide_topic_id(file.histories, observed, _generate_id(), now_ms)
+        decision = decide_topic_id(file.histories, observed, generate_id(), now_ms)
         if decision is None:
             raise FollowerLagging(topic)
         if decision.histories != file.histories and not dry_run:
@@ -124,13 +125,6 @@ def _observe_log(
     if identify_directory(directory) != identity:
         raise FileNotFoundError(f"{directory} was replaced while it was being read")
     return observed
-
-
-def _generate_id() -> Uuid:
-    """Like Kafka, avoid a leading dash, which command-line tools would take for an option."""
-    while str(topic_id := Uuid(os.urandom(ID_BYTES))).startswith("-"):
-        pass
-    return topic_id
 
 
 # --- Decides whether partition logs without a topic id belong to an archived topic of the same name. No I/O.

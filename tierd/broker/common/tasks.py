@@ -62,6 +62,15 @@ class BackgroundTasks:
             self._on_error(error)
 
 
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
+    """Return whether *event* was set within *timeout_s*."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
 async def iter_yielding[T](items: Iterable[T], batch_size: int) -> AsyncIterator[T]:
     """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tierd.base.clock_guard import ClockGuard
 from tierd.broker.common.ports import Fields, Handler, TopicLookup
-from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.common.tasks import iter_yielding, wait_for_event
 from tierd.broker.groups.classic_group import ClassicGroup
 from tierd.broker.groups.classic_model import CONSUMER, Member, State
 from tierd.broker.groups.coordinator import GroupCoordinator
@@ -251,14 +251,8 @@ class OffsetExpiration:
 
     async def run(self) -> None:
         """Wait one interval before the first check, so that consumers can rejoin after a broker restart."""
-        while True:
-            try:
-                async with asyncio.timeout(self._every_ms / 1000):
-                    await self._stopped.wait()
-            except TimeoutError:
-                await self.step()
-            else:
-                return
+        while not await wait_for_event(self._stopped, self._every_ms / 1000):
+            await self.step()
 
     async def step(self) -> None:
         """Run one check. After a read or write failure, the remaining groups wait for the next one."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.common.tasks import BackgroundTasks, iter_yielding
+from tierd.broker.common.tasks import BackgroundTasks, iter_yielding, wait_for_event
 from tierd.broker.partitions.log_startup import list_deferred_gaps
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import CorruptRead, Partition
@@ -48,11 +48,7 @@ class FileMonitor:
         self._stopped.set()
 
     async def run(self) -> None:
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):
-                    await self._stopped.wait()
-                    return
+        while not await wait_for_event(self._stopped, CHECK_INTERVAL_S):
             await self.step()
 
     async def step(self) -> None:

@@ -18,7 +18,7 @@ from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.common.error_codes import Counters
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.common.tasks import iter_yielding, wait_for_event
 from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.maintenance.space_keeper import SpaceKeeper, expired_segments, log_start_after_retention
 from tierd.broker.partitions.manager import PartitionManager
@@ -126,9 +126,9 @@ class Housekeeping:
                 await self.step()
                 if not self._dirty and not self._stopped.is_set():
                     self._wakeup.clear()
-                    await _wait(self._wakeup, self._choose_idle_s())
+                    await wait_for_event(self._wakeup, self._choose_idle_s())
                 if self._dirty:
-                    await _wait(self._stopped, max(tick_s, BUSY_TICK_S))
+                    await wait_for_event(self._stopped, max(tick_s, BUSY_TICK_S))
         finally:
             await self._partitions.log_starts.drain()
             await self.commits.close()
@@ -328,14 +328,6 @@ class Housekeeping:
             return False
         self._due[job_name] = now + every_ms
         return True
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    try:
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    except TimeoutError:
-        return
 
 
 # --- Finds the partitions in which a roll or retention may be due, without visiting the idle ones.

@@ -6,14 +6,13 @@ to the child process that accesses the bucket (the tierer). Blocking work runs i
 
 import asyncio
 import logging
-import os
 import sqlite3
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
-from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.ids import Uuid
 from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.maintenance.housekeeping import DeletionUploader
 from tierd.broker.partitions.bucket_commit import try_probe
@@ -27,6 +26,7 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.protocol.codes import ErrorCode
 from tierd.remote.object_keys import MAX_PORTABLE_TOPIC_CHARS
+from tierd.storage.fs.node_and_topic_ids import generate_id
 from tierd.storage.log.log import Log
 
 log = logging.getLogger(__name__)
@@ -130,7 +130,7 @@ class TopicManager:
         async with self._changes.lock:
             checked = self.check(name, partitions, config)
             row = TopicRow(
-                id=topic_id or _new_id(),
+                id=topic_id or generate_id(),
                 name=name,
                 partitions=partitions,
                 created_ms=self._clock.now_ms(),
@@ -359,14 +359,6 @@ def _growth_problem(topic: Topic, partitions: int) -> str | None:
     if partitions > MAX_PARTITIONS:
         return f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
     return None
-
-
-def _new_id() -> Uuid:
-    """Return a random id. As in Kafka, it never starts with '-', which tools would take for an option."""
-    while True:
-        topic_id = Uuid(os.urandom(ID_BYTES))
-        if not str(topic_id).startswith("-"):
-            return topic_id
 
 
 # --- Validates the replication that a client requests for new partitions. tierd always keeps one replica.

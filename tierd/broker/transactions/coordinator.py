@@ -16,6 +16,7 @@ from tierd.base.clock_guard import ClockGuard
 from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.retry import Backoff
+from tierd.broker.common.tasks import wait_for_event
 from tierd.broker.transactions import state_machine
 from tierd.broker.transactions.ports import (
     BUCKET_WAIT_S,
@@ -239,7 +240,7 @@ class TransactionCoordinator:
             while not attempted.is_set():
                 if self._stopped.is_set():
                     return False
-                await _wait(attempted, CHECK_S)
+                await wait_for_event(attempted, CHECK_S)
         return is_loaded
 
     def _on_changed(self, entry: Entry, value: TransactionMetadata) -> None:
@@ -292,7 +293,7 @@ class TransactionCoordinator:
             else:
                 self._failures.well(transactional_id)
                 return True
-            await _wait(self._stopped, next(delays_s))
+            await wait_for_event(self._stopped, next(delays_s))
         return False
 
     # timeouts and expiration
@@ -303,7 +304,10 @@ class TransactionCoordinator:
         while not self._stopped.is_set():
             self._wakeup.clear()
             await self.step()
-            await _wait(*((self._stopped, CHECK_S) if self._ongoing or not loaded else (self._wakeup, IDLE_CHECK_S)))
+            if self._ongoing or not loaded:
+                await wait_for_event(self._stopped, CHECK_S)
+            else:
+                await wait_for_event(self._wakeup, IDLE_CHECK_S)
             loaded = loaded or await self._try_load_all()
 
     async def _try_load_all(self) -> bool:
@@ -353,11 +357,3 @@ class TransactionCoordinator:
         self._stopped.set()
         self._wakeup.set()
         await self._store.close()
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    try:
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    except TimeoutError:
-        return

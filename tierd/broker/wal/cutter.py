@@ -25,7 +25,6 @@ can still arrive. It is used again only if the tierer confirms that it has writt
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping, Set
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
 
@@ -33,7 +32,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.retry import Backoff
 from tierd.broker.common.ports import CutDemands, CutListener, RemoteTier
-from tierd.broker.common.tasks import iter_slices
+from tierd.broker.common.tasks import iter_slices, wait_for_event
 from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -119,9 +118,7 @@ class WalCutter:
 
     async def _wait_for_interval_or_request(self) -> None:
         wait_ms = self._attempted_ms + self._interval_ms - self._clock.monotonic_ms()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_ms / 1000):
-                await self._requested.wait()
+        await wait_for_event(self._requested, wait_ms / 1000)
 
     def request_cut(self) -> None:
         """Take the next cut as soon as the current one has ended."""

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Protocol
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.reader.catalog.caches import RowCache
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
@@ -28,7 +28,7 @@ class ErasedOffsets:
         self._commit = commit
         self._lock = threading.Lock()
         rows = query("SELECT key, value FROM meta WHERE key GLOB ?", (ERASED_PREFIX + "*",))
-        self._offsets = {_parse_partition_id(key.removeprefix(ERASED_PREFIX)): int(value) for key, value in rows}
+        self._offsets = {PartitionId.parse(key.removeprefix(ERASED_PREFIX)): int(value) for key, value in rows}
 
     def of(self, part: PartitionId) -> int:
         return self._offsets.get(part, 0)
@@ -45,10 +45,6 @@ class ErasedOffsets:
                 with self._commit() as db:
                     db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", rows)
                 self._offsets.update(higher)
-
-
-def _parse_partition_id(text: str) -> PartitionId:
-    return PartitionId(Uuid.parse(text[:ID_CHARS]), int(text[ID_CHARS + 1 :]))
 
 
 # --- Stores each partition's `Expiry` in the catalog's `meta` table, and marks the segments whose delete is cancelled.

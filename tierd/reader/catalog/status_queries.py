@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from tierd.base.clock import format_utc
-from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, uncovered
 from tierd.base.text import counted
 from tierd.config.topic_settings import DAY_MS
@@ -165,7 +165,7 @@ class RefusedDeletes:
 
     def current(self) -> list[RefusedDelete]:
         with self._lock:
-            found = [self._summarize(part) for part in map(_parse_partition_id, sorted(self._parts))]
+            found = [self._summarize(part) for part in map(PartitionId.parse, sorted(self._parts))]
             return [refused for refused in (*found, self._sweep) if refused is not None]
 
     def failures(self) -> list[Failure]:
@@ -173,7 +173,7 @@ class RefusedDeletes:
 
     def list_segments(self) -> list[CatalogSegment]:
         with self._lock:
-            return [row for part in map(_parse_partition_id, self._parts) for row in self._refused_rows(part)]
+            return [row for part in map(PartitionId.parse, self._parts) for row in self._refused_rows(part)]
 
     def _summarize(self, part: PartitionId) -> RefusedDelete | None:
         record, rows = self._parts[str(part)], self._refused_rows(part)
@@ -204,7 +204,3 @@ def _failure(refused: RefusedDelete) -> Failure:
     locked = "" if refused.until_ms is None else f"; locked until {format_utc(refused.until_ms)}"
     error = f"{refused.objects}: {refused.why}{locked}"
     return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=refused.topic, partition=refused.partition)
-
-
-def _parse_partition_id(name: str) -> PartitionId:
-    return PartitionId(Uuid.parse(name[:ID_CHARS]), int(name[ID_CHARS + 1 :]))

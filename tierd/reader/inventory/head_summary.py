@@ -1,7 +1,6 @@
 """Keeps a partition's metadata object (its head) during scans: offset ranges in memory, and segments on disk."""
 
 import errno
-import logging
 import os
 import tempfile
 import threading
@@ -26,8 +25,6 @@ from tierd.remote.format.head_pages import HeadEntry, Page, PageTotals, parse_pa
 from tierd.remote.format.heads import Head, HeadFields, download_page, load_head_as, page_key
 from tierd.remote.store import ObjectStore
 from tierd.remote.stores.factory import Bucket
-
-log = logging.getLogger(__name__)
 
 # --- Keeps rarely needed data on disk instead of in memory, for as long as an object refers to it. Blocking.
 _MIN_SLOT_BYTES = 256

@@ -1,7 +1,7 @@
 """Lists the folders and the segment objects of a bucket, and decides which of them share a LIST request."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice, takewhile
@@ -144,16 +144,21 @@ def plan_prefixes(start: int, stop: int, segments: int) -> list[str]:
 
 def split_into_rounds(groups: Iterable[ListingGroup]) -> Iterator[list[ListingGroup]]:
     """Yield runs of *groups* that are small enough to be in memory together."""
-    current: list[ListingGroup] = []
-    segments = 0
-    for group in groups:
-        if current and segments + group.segments > MAX_LISTED_SEGMENTS:
-            yield current
-            current, segments = [], 0
-        current.append(group)
-        segments += group.segments
-    if current:
-        yield current
+    return split_by_size(groups, lambda group: group.segments, MAX_LISTED_SEGMENTS)
+
+
+def split_by_size[Item](items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
+    """Yield runs of *items* whose sizes add up to at most *limit*. A larger item is yielded alone."""
+    chunk: list[Item] = []
+    total = 0
+    for item in items:
+        if chunk and total + size_of(item) > limit:
+            yield chunk
+            chunk, total = [], 0
+        chunk.append(item)
+        total += size_of(item)
+    if chunk:
+        yield chunk
 
 
 # --- Lists the objects of segments that the catalog or a head knows, to check them. Blocking. Raises RemoteUnavailable.

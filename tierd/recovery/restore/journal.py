@@ -1,6 +1,5 @@
 """The journal of an unfinished restore: its parameters and the new topic ids, which a resumed run must reuse."""
 
-import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -8,13 +7,14 @@ from pathlib import Path
 
 from tierd.base.clock import format_iso
 from tierd.base.files import Disk, write_atomically
-from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span
 from tierd.config.topic_names import matches_any
 from tierd.query.records.not_covered import NotCovered
 from tierd.reader.wal.view_scope import WalReport
 from tierd.remote.format.documents import DocumentCodec, Id
 from tierd.remote.object_keys import MAX_PROGRESS_BYTES
+from tierd.storage.fs.node_and_topic_ids import generate_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -300,12 +300,12 @@ class RestoreJournal:
         return replace(
             self,
             topics=(*self.topics, *new),
-            groups_id=self.groups_id or _random_id(),
-            share_state_id=self.share_state_id or _random_id(),
+            groups_id=self.groups_id or generate_id(),
+            share_state_id=self.share_state_id or generate_id(),
         )
 
     def _id_for(self, source: Uuid) -> Uuid:
-        return source if self.asked.keep_ids else _random_id()
+        return source if self.asked.keep_ids else generate_id()
 
 
 JOURNAL = DocumentCodec(RestoreJournal, MAX_PROGRESS_BYTES)
@@ -322,10 +322,3 @@ def load_journal(path: Path) -> RestoreJournal | None:
 def save_journal(disk: Disk, path: Path, journal: RestoreJournal) -> None:
     """Write the journal durably. Raises DiskFull, OSError."""
     write_atomically(disk, path, JOURNAL.encode_within_limits(journal, str(path)))
-
-
-def _random_id() -> Uuid:
-    """Like Kafka, avoid ids that start with a dash, because they would be parsed as command-line options."""
-    while str(topic_id := Uuid(os.urandom(ID_BYTES))).startswith("-"):
-        pass
-    return topic_id

@@ -179,22 +179,13 @@ def local_start_target(
     return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
 
 
-def log_start_target(
-    view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int, verdict: ClockVerdict = TRUSTED_CLOCK
-) -> int:
+def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int:
     """Return the log start offset after the deletions that total retention allows now."""
-    expired = plan_total_retention(view, remote, now_ms=now_ms, verdict=verdict)
+    expired = plan_total_retention(view, remote, now_ms=now_ms)
     return expired[-1].segment.next_base if expired else view.log_start
 
 
-def find_expired_end(
-    view: PartitionView,
-    remote: Iterable[SegmentView],
-    expiry: Expiry,
-    *,
-    now_ms: int,
-    verdict: ClockVerdict = TRUSTED_CLOCK,
-) -> int:
+def find_expired_end(view: PartitionView, remote: Iterable[SegmentView], expiry: Expiry, *, now_ms: int) -> int:
     """Return where the log would start if only the limits of *view* had ever applied, at most at `expiry.stop`.
 
     The *remote* segments from there on must be kept, although they are below the real log start offset. The function
@@ -202,4 +193,4 @@ def find_expired_end(
     setting that to `expiry.stop` confines the plan to the expired offsets.
     """
     unexpired = replace(view, log_start=expiry.start, last_stable=expiry.stop)
-    return log_start_target(unexpired, remote, now_ms=now_ms, verdict=verdict)
+    return log_start_target(unexpired, remote, now_ms=now_ms)

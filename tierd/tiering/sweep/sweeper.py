@@ -8,7 +8,7 @@ partitions that are not loaded.
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +21,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import GIB
 from tierd.reader.catalog.unloaded_pages import NotLoaded
+from tierd.reader.listing.folders import split_by_size
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
 from tierd.remote.features.bucket_config import find_days_until_expiry, read_bucket_config
 from tierd.remote.features.not_checked import UNREADABLE_VERSIONS, VersionsUnreadable
@@ -345,12 +346,12 @@ class Sweeper:
         tally.damage = record.damage
         load_partitions = partial(describe_partitions, self._context, views=views, read_heads=False)
         listed = iter_old_versions(reader, bucket.keys, load_partitions, record, self._is_ours)
-        rounds = _chunks(listed, _count_versions, _ROUND_KEYS)
+        rounds = split_by_size(listed, _count_versions, _ROUND_KEYS)
         while (found := await self._in_background(partial(next, rounds, None))) is not None:
             tally.add_versions(sum(map(_count_versions, found)), sum(old.bytes for old in found))
             tally.add(_purged_row(old, None) for old in found if dry or not old.deletable)
             deletable = [] if dry else [old for old in found if old.deletable]
-            batches = _chunks(deletable, _count_versions, _BATCH_VERSIONS)
+            batches = split_by_size(deletable, _count_versions, _BATCH_VERSIONS)
             await self._delete_batches(batches, partial(_purge, store), tally)
 
     async def _purge_wal_versions(
@@ -380,7 +381,7 @@ class Sweeper:
     ) -> WalPurge:
         """Delete the oldest first. After a refusal, the others are only counted, because their locks end later."""
         kept_bytes, refusal, why_kept = 0, None, None
-        batches = _chunks(listed, _count_versions, _BATCH_VERSIONS)
+        batches = split_by_size(listed, _count_versions, _BATCH_VERSIONS)
         while (batch := await self._in_background(partial(next, batches, None))) is not None:
             why_kept = why_kept or next((old.why for old in batch if not old.deletable), None)
             deletable = [] if refusal else [old for old in batch if old.deletable]
@@ -523,20 +524,6 @@ def _purge(store: VersionedStore, batch: Sequence[OldVersions]) -> list[SweptRow
 
 def _count_versions(old: OldVersions) -> int:
     return len(old.versions) + len(old.markers)
-
-
-def _chunks[Item](items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
-    """Yield runs of *items* whose sizes add up to at most *limit*. A larger item is yielded alone."""
-    chunk: list[Item] = []
-    total = 0
-    for item in items:
-        if chunk and total + size_of(item) > limit:
-            yield chunk
-            chunk, total = [], 0
-        chunk.append(item)
-        total += size_of(item)
-    if chunk:
-        yield chunk
 
 
 def _is_manifest(key: str) -> bool:

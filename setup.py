@@ -1,6 +1,7 @@
 """Compiles the modules that `tierd.native` lists. Without a C compiler, the build skips them, and their source runs."""
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -20,8 +21,10 @@ C_FLAGS = [
     "-fpeel-loops",
     "-fno-strict-aliasing",  # views of several integer types share a buffer
     "-fvisibility=hidden",
-    "-DCYTHON_INLINE=inline __attribute__((always_inline))",  # error handling makes small functions look large
+    '-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))',  # a module's initialization, which runs once
 ]
+OWN_INLINE_FUNCTION = re.compile(r"^static CYTHON_INLINE (?=[\w *]+__pyx_f_)", re.MULTILINE)
+"""Error handling makes these look too large to inline. Forcing that on Cython's helpers too would double the build."""
 
 
 class CleanBuild(build):
@@ -48,6 +51,7 @@ class CythonBuild(build_ext):
         else:
             arguments = [f"--shared={RUNTIME}", "--module-name", ext.name, "-X", DIRECTIVES, "-I.", "-o", generated]
         subprocess.run([sys.executable, "-m", "cython", *arguments, *ext.sources], check=True)  # noqa: S603
+        generated.write_text(OWN_INLINE_FUNCTION.sub(r"\g<0>__attribute__((always_inline)) ", generated.read_text()))
         ext.sources = [str(generated)]
         super().build_extension(ext)
 

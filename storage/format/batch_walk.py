@@ -14,7 +14,7 @@ from crc32c import crc32c
 
 from tierd.storage.format import batch_header
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.compression import MAX_WHOLE_BYTES, decompress_whole
+from tierd.storage.format.compression import decompress_group
 from tierd.storage.format.record_walk import RecordCursor
 
 ENTRY = Struct("15q")
@@ -25,6 +25,8 @@ RECORD_WORK = 16
 COMPRESSED_BATCH_WORK = 2048
 
 _MAX = cython.declare(cython.longlong, 2**63 - 1)
+_RECORD_WORK = cython.declare(cython.longlong, RECORD_WORK)
+_COMPRESSED_BATCH_WORK = cython.declare(cython.longlong, COMPRESSED_BATCH_WORK)
 _MAX_RELATIVE = cython.declare(cython.longlong, 2**31 - 1)
 _HEADER_BYTES = cython.declare(cython.int, batch_header.HEADER_BYTES)
 _MIN_BATCH_BYTES = cython.declare(cython.int, batch_header.MIN_BATCH_BYTES)
@@ -79,7 +81,8 @@ class _Int64s:
 
     def finish(self) -> bytes:
         self.view = None
-        return self.buffer.take_bytes(8 * self.size)
+        self.buffer.resize(8 * self.size)
+        return self.buffer.take_bytes()
 
     def split(self, count: int) -> list[array[int]]:
         """Return the columns, if the numbers are rows of *count* fields."""
@@ -183,6 +186,13 @@ class _Cursor:
         """Like the property of BatchHeader, for a batch with records."""
         is_impossible: cython.bint = self.max_timestamp_ms < self.base_timestamp_ms and not self.has(_DELETE_HORIZON)
         return (self.max_timestamp_ms < 0 or is_impossible) and not self.has(_LOG_APPEND_TIME)
+
+    @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1)
+    def hides_smallest_timestamp(self) -> cython.bint:
+        is_single: cython.bint = self.count == 1 and self.base_timestamp_ms == self.max_timestamp_ms
+        return self.count != 0 and not is_single and not self.has(_LOG_APPEND_TIME)
 
     @cython.cfunc
     @cython.inline
@@ -390,8 +400,16 @@ class _TimestampScan:
     max_work: cython.longlong
     work: cython.longlong
     smallest_ms: cython.longlong
+    spans: cython.const_longlong[::1]
+    """Compressed payloads from the current one on, for `decompress_group`."""
+    row: cython.Py_ssize_t
+    plain: Any
+    """A cursor over the last group, which has the payloads from number `first_row` on at `bounds`."""
+    bounds: cython.const_longlong[::1]
+    first_row: cython.Py_ssize_t
 
     def __init__(self, buffer: memoryview, max_work: int) -> None:
+        self.plain, self.row, self.first_row = None, 0, 0
         self.records, self.max_work, self.work, self.smallest_ms = RecordCursor(buffer), max_work, 0, -1
 
     @cython.cfunc
@@ -402,7 +420,7 @@ class _TimestampScan:
         smallest_ms: cython.longlong = batch.max_timestamp_ms
         if smallest_ms < 0 or batch.lacks_max_timestamp():
             return False
-        if not batch.has(_LOG_APPEND_TIME) and not (batch.count == 1 and batch.base_timestamp_ms == smallest_ms):
+        if batch.hides_smallest_timestamp():
             smallest_ms = self._read_records(batch)
         if smallest_ms >= 0 and not 0 <= self.smallest_ms <= smallest_ms:
             self.smallest_ms = smallest_ms
@@ -412,27 +430,58 @@ class _TimestampScan:
     @cython.exceptval(-1, check=True)
     def _read_records(self, batch: _Cursor) -> cython.longlong:
         """Return the smallest timestamp, or a negative number."""
-        work: cython.longlong = RECORD_WORK * batch.count
+        work: cython.longlong = _RECORD_WORK * batch.count
         if not 0 < work <= self.max_work - self.work:
             return -2
         start: cython.Py_ssize_t = batch.at + _HEADER_BYTES
         stop: cython.Py_ssize_t = batch.at + batch.size_bytes
         records: Any = self.records
         if batch.has(_CODEC_MASK):
-            plain = decompress_whole(batch.attributes & _CODEC_MASK, batch.buffer[start:stop], MAX_WHOLE_BYTES)
-            if plain is None:
+            if not self._decompress(batch):
                 return -2
-            records, start, stop = RecordCursor(plain), 0, len(plain)
-            work += COMPRESSED_BATCH_WORK + stop
+            bound: cython.Py_ssize_t = 2 * (self.row - self.first_row)
+            records, start, stop = self.plain, self.bounds[bound], self.bounds[bound + 1]
+            self.row += 1
+            work += _COMPRESSED_BATCH_WORK + stop - start
+        at: cython.Py_ssize_t
+        delta: cython.longlong
         try:
             at, left, delta = records.scan_timestamps(start, stop, batch.count)
         except ValueError:
             return -2
-        smallest_ms: int = batch.base_timestamp_ms + delta
-        if left or at != stop or work > self.max_work - self.work or smallest_ms >> 63:
+        base_ms: cython.longlong = batch.base_timestamp_ms
+        is_in_range: cython.bint = -base_ms <= delta <= _MAX - base_ms if base_ms >= 0 else delta > ~base_ms
+        if left or at != stop or work > self.max_work - self.work or not is_in_range:
             return -2
         self.work += work
-        return smallest_ms
+        return base_ms + delta
+
+    @cython.cfunc
+    @cython.exceptval(-1)
+    def _decompress(self, batch: _Cursor) -> cython.bint:
+        """Make sure that `plain` has the payload of *batch*. Return False if that fails."""
+        if self.plain is None or 3 * self.row == len(self.spans):
+            self.spans, self.row = _list_payloads(batch), 0
+        elif 2 * (self.row - self.first_row) < len(self.bounds):
+            return True
+        plain, self.bounds = decompress_group(batch.buffer, self.spans, self.row)
+        self.plain, self.first_row = RecordCursor(plain), self.row
+        return len(self.bounds) > 0
+
+
+@cython.cfunc
+def _list_payloads(batch: _Cursor) -> Any:
+    """Return the spans of some compressed payloads that a timestamp scan needs, starting with that of *batch*."""
+    ahead: _Cursor = _Cursor(batch.buffer, batch.floor, batch.ceiling, batch.at)
+    ahead.checked_to = len(ahead.data)  # the scan checks each CRC before it uses the payload
+    spans: _Int64s = _Int64s()
+    while spans.size < 3 * 512 and ahead.read() and not ahead.has(_CONTROL):
+        if ahead.has(_CODEC_MASK) and ahead.hides_smallest_timestamp():
+            spans.append(ahead.attributes & _CODEC_MASK)
+            spans.append(ahead.at + _HEADER_BYTES)
+            spans.append(ahead.at + ahead.size_bytes)
+        ahead.skip()
+    return memoryview(spans.finish()).cast("q")
 
 
 # -- verification --

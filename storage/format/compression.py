@@ -2,62 +2,28 @@
 
 Data is decompressed in bounded chunks, so that a small malicious batch cannot exhaust memory. As in Kafka, every codec
 accepts concatenated frames. Truncated or corrupt input raises CorruptFile.
+
+Cython compiles this module (see `tierd.native`).
 """
 
+import os
 import threading
 import zlib
+from array import array
 from collections.abc import Buffer, Callable, Iterator
 from enum import IntEnum
 from io import BytesIO
+from typing import Any
 
 import cramjam
+import cython
 import lz4.frame
 import zstandard
 
 from tierd.base.errors import CorruptFile
 
-_ZSTD_MAGIC = 0xFD2FB528
-_ZSTD_SKIPPABLE = 0x184D2A50
-_ZSTD_SKIPPABLE_MASK = 0xFFFFFFF0
-_DICTIONARY_ID_BYTES = (0, 1, 2, 4)
-_CONTENT_SIZE_BYTES = (0, 2, 4, 8)
-_BLOCK_HEADER_BYTES = 3
-_RLE_BLOCK = 1
-
-
-def zstd_frame_end(data: memoryview, start: int) -> int | None:
-    """Return the position after the frame at *start*, or None if it is truncated or invalid (RFC 8878, section 3)."""
-    magic = int.from_bytes(data[start : start + 4], "little")
-    if magic & _ZSTD_SKIPPABLE_MASK == _ZSTD_SKIPPABLE:
-        return _within(data, start + 8 + int.from_bytes(data[start + 4 : start + 8], "little"))
-    if magic != _ZSTD_MAGIC or start + 5 > data.nbytes:
-        return None
-    descriptor = data[start + 4]
-    at: int | None = start + 5 + _zstd_header_bytes(descriptor)
-    last = False
-    while not last:
-        if at is None or at + _BLOCK_HEADER_BYTES > data.nbytes:
-            return None
-        block = int.from_bytes(data[at : at + _BLOCK_HEADER_BYTES], "little")
-        last = bool(block & 1)
-        size = 1 if (block >> 1) & 3 == _RLE_BLOCK else block >> 3
-        at = _within(data, at + _BLOCK_HEADER_BYTES + size)
-    checksum = 4 if descriptor & 0x04 else 0
-    return None if at is None else _within(data, at + checksum)
-
-
-def _zstd_header_bytes(descriptor: int) -> int:
-    """Return the size of the frame header after its descriptor: window, dictionary id and content size."""
-    single_segment = bool(descriptor & 0x20)
-    content_size = _CONTENT_SIZE_BYTES[descriptor >> 6]
-    if descriptor >> 6 == 0 and single_segment:
-        content_size = 1
-    return (not single_segment) + _DICTIONARY_ID_BYTES[descriptor & 3] + content_size
-
-
-def _within(data: memoryview, position: int) -> int | None:
-    return position if position <= data.nbytes else None
-
+if cython.compiled:
+    from cython.cimports.tierd.native.libc import memchr, memcmp  # type: ignore[import-untyped]
 
 CHUNK_BYTES = 256 * 1024
 """The maximum size of a decompressed chunk. A snappy block can be larger, because it cannot be split."""
@@ -68,16 +34,30 @@ MAX_WHOLE_BYTES = 8 * 1024 * 1024 - 4096
 (tierd/cli/common/bucket_scan.py)."""
 
 _ZSTD_WINDOW_BYTES = 128 * 1024 * 1024  # the largest window that the zstd tools and Kafka accept
+_ZSTD_MAGIC = cython.declare(cython.longlong, 0xFD2FB528)
+_ZSTD_SKIPPABLE = cython.declare(cython.longlong, 0x184D2A50)
+_ZSTD_SINGLE_SEGMENT = cython.declare(cython.int, 0x20)
 _GZIP_WBITS = 31
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER = _XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
 _XERIAL_BLOCK_BYTES = 32 * 1024
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
+_LZ4_HEADER = _LZ4_MAGIC + b"\x60\x40\x82"
+"""That of Java's client and librdkafka: independent blocks of up to 64 KiB, without a content size or checksums."""
 _XXH32_PRIMES = (2654435761, 2246822519, 3266489917, 668265263, 374761393)
 _U32_MASK = 0xFFFFFFFF
 _LZ4_MAX_RATIO = 255
 _SNAPPY_MAX_RATIO = 64
 """A 3-byte snappy copy yields at most 64 bytes, so a block that declares a higher ratio is corrupt."""
+
+_GROUP_BYTES = cython.declare(cython.Py_ssize_t, 192 * 1024)
+"""The decompressed size at which `decompress_group` aims."""
+_MAX_JOINED_PAYLOAD_BYTES = cython.declare(cython.Py_ssize_t, 4096)
+"""A larger one takes longer to copy than a call."""
+_JOINED_LIMIT_BYTES = 512 * 1024
+_SEPARATOR = b"\xf7" + os.urandom(15)
+"""Marks the end of each payload that is decompressed with others. It is random, so that no producer can send it, and
+starts with a byte that UTF-8 does not use."""
 
 
 class Codec(IntEnum):
@@ -103,6 +83,9 @@ class _ThreadContexts(threading.local):
 
     zstd: zstandard.ZstdDecompressor | None = None
     lz4: object = None
+    joined: bytearray | None = None
+    ratio = 16.0
+    """The compression ratio of the last group."""
 
 
 _contexts = _ThreadContexts()
@@ -122,6 +105,161 @@ def decompress_whole(codec: int, data: memoryview, limit_bytes: int) -> bytes | 
         return _WHOLE_DECODERS[codec - 1](data, limit_bytes) if codec else data
     except _LIBRARY_ERRORS:
         return None
+
+
+def decompress_group(data: memoryview, spans: Buffer, first: cython.Py_ssize_t) -> tuple[Any, array[int]]:
+    """Like `decompress_whole` for a group of payloads. *spans* has the codec, start and end of each in *data* as int64.
+
+    The group starts at number *first*, and ends before an uncompressed payload or one that fails, so it may be empty.
+    Return a buffer, which is valid until the thread's next call, and the start and end of each payload in it.
+    """
+    group: _Group = _Group(data, spans, first)
+    codec = group.spans[3 * first]
+    plain = group.decompress_snappy() if codec == Codec.SNAPPY else group.decompress_joined(codec)
+    plain = plain or group.decompress_each()
+    if group.bounds:
+        _contexts.ratio = max(1.0, group.bounds[len(group.bounds) - 1] / max(1, group.stored_bytes))
+    return plain, array("q", group.bounds)
+
+
+@cython.final
+@cython.cclass
+class _Group:
+    """Each call of a library releases the GIL. If another thread takes it, that costs more than a small batch."""
+
+    buffer: memoryview
+    data: cython.const_uchar[::1]
+    spans: cython.const_longlong[::1]
+    first: cython.Py_ssize_t
+    bounds: list[int]
+    stored_bytes: cython.Py_ssize_t
+
+    def __init__(self, data: memoryview, spans: Buffer, first: cython.Py_ssize_t) -> None:
+        self.data = self.buffer = data
+        self.spans, self.first, self.bounds, self.stored_bytes = spans, first, [], 0
+
+    @cython.cfunc
+    def decompress_each(self) -> Any:
+        pieces = []
+        size_bytes: cython.Py_ssize_t = 0
+        self.bounds, self.stored_bytes = [], 0
+        row: cython.Py_ssize_t
+        for row in range(3 * self.first, len(self.spans), 3):
+            if not self.spans[row] or size_bytes >= _GROUP_BYTES:
+                break
+            payload = self.buffer[self.spans[row + 1] : self.spans[row + 2]]
+            if (plain := decompress_whole(self.spans[row], payload, MAX_WHOLE_BYTES)) is None:
+                break
+            pieces.append(plain)
+            self.bounds.append(size_bytes)
+            size_bytes += len(plain)
+            self.bounds.append(size_bytes)
+            self.stored_bytes += len(payload)
+        return b"".join(pieces)
+
+    @cython.cfunc
+    def decompress_snappy(self) -> Any:
+        """Decompress payloads of one block in place. Joined, a block could refer to the data of the one before."""
+        plain = _contexts.joined = _contexts.joined or bytearray(_JOINED_LIMIT_BYTES)
+        view, codec = memoryview(plain), self.spans[3 * self.first]
+        size_bytes: cython.Py_ssize_t = 0
+        row: cython.Py_ssize_t
+        for row in range(3 * self.first, len(self.spans), 3):
+            start, stop = self.spans[row + 1], self.spans[row + 2]
+            if self.spans[row] != codec or size_bytes >= _GROUP_BYTES or not 0 <= start < stop <= len(self.data):
+                break
+            if stop - start > 20 and self._copy(start, start + 16) == _XERIAL_HEADER:
+                start += 20
+                if self._copy(start - 4, start) != int.to_bytes(stop - start, 4):
+                    break
+            try:
+                more_bytes: cython.Py_ssize_t = _decompress_snappy_into(self._copy(start, stop), view[size_bytes:])
+            except _LIBRARY_ERRORS:
+                break
+            self.bounds.append(size_bytes)
+            self.bounds.append(size_bytes + more_bytes)
+            size_bytes, self.stored_bytes = size_bytes + more_bytes, self.stored_bytes + stop - start
+        return plain if self.bounds else None
+
+    @cython.cfunc
+    def decompress_joined(self, codec: cython.longlong) -> Any:
+        """Decompress two or more zstd frames, or the blocks of LZ4 frames, in one call. Otherwise return None."""
+        max_bytes: cython.Py_ssize_t = int(_GROUP_BYTES / _contexts.ratio)
+        is_lz4: cython.bint = codec == Codec.LZ4
+        pieces = []
+        row: cython.Py_ssize_t
+        for row in range(3 * self.first, len(self.spans) if is_lz4 or codec == Codec.ZSTD else 0, 3):
+            start, stop = self.spans[row + 1], self.spans[row + 2]
+            if self.spans[row] != codec or not 0 <= start < stop <= len(self.data):
+                break
+            is_joinable: cython.bint = self._is_usual_lz4(start, stop) if is_lz4 else self._is_usual_zstd(start, stop)
+            if not is_joinable or stop - start > min(max_bytes - self.stored_bytes, _MAX_JOINED_PAYLOAD_BYTES):
+                break
+            pieces.append(self._copy(start + 7, stop - 4) if is_lz4 else self._copy(start, stop))
+            self.stored_bytes += stop - start
+        if len(pieces) < 2:
+            return None
+        plain = _contexts.joined = _contexts.joined or bytearray(_JOINED_LIMIT_BYTES)
+        try:
+            if is_lz4:
+                joined = _LZ4_HEADER + _LZ4_SEPARATOR.join([*pieces, bytes(4)])
+                size_bytes = cramjam.lz4.decompress_into(joined, plain)
+            else:
+                size_bytes = cramjam.zstd.decompress_into(_ZSTD_SEPARATOR.join([*pieces, b""]), plain)
+        except _LIBRARY_ERRORS:
+            return None
+        self.bounds = _split_at_separators(plain, size_bytes)
+        return plain if len(self.bounds) == 2 * len(pieces) else None
+
+    @cython.cfunc
+    @cython.inline
+    def _copy(self, start: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> Any:
+        return cython.address(self.data[start])[: stop - start] if cython.compiled else self.buffer[start:stop]
+
+    @cython.cfunc
+    @cython.exceptval(-1)
+    def _is_usual_lz4(self, start: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.bint:
+        """Whether the range is exactly one frame with the usual header, whose blocks cannot refer to other data."""
+        if stop - start < 11 or self._copy(start, start + 7) != _LZ4_HEADER:
+            return False
+        at: cython.Py_ssize_t = start + 7
+        while at < stop - 4 and (block_bytes := _read_little_endian(self.data, at, 4) & 0x7FFF_FFFF):
+            at += 4 + block_bytes
+        return at == stop - 4 and not _read_little_endian(self.data, at, 4)
+
+    @cython.cfunc
+    @cython.exceptval(-1)
+    def _is_usual_zstd(self, start: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.bint:
+        """Whether the range is exactly one frame, with a window from _JOINED_LIMIT_BYTES to _ZSTD_WINDOW_BYTES."""
+        if _find_zstd_frame_end(self.data, start, stop) != stop or self.data[start] != _ZSTD_MAGIC & 0xFF:
+            return False
+        return self.data[start + 4] & _ZSTD_SINGLE_SEGMENT != 0 or 9 << 3 <= self.data[start + 5] <= 17 << 3
+
+
+@cython.cfunc
+def _split_at_separators(plain: bytearray, size_bytes: cython.Py_ssize_t) -> list[int]:
+    """Return the start and end of the data before each separator in the first *size_bytes*."""
+    bounds: list[int] = []
+    separator: bytes = _SEPARATOR
+    start: cython.Py_ssize_t = 0
+    at: cython.Py_ssize_t = 0
+    last: cython.Py_ssize_t = min(size_bytes, len(plain)) - 16
+    while at <= last:
+        if cython.compiled:  # `find` takes longer than decompressing LZ4
+            text: cython.p_char = plain
+            found: cython.p_char = cython.cast(cython.p_char, memchr(text + at, separator[0], last + 1 - at))
+            at = found - text if found else last + 1
+            if found and memcmp(found, cython.cast(cython.p_char, separator), 16):
+                at += 1
+                continue
+        else:
+            at = plain.find(separator, at, last + 16)
+        if not 0 <= at <= last:
+            break
+        bounds.append(start)
+        bounds.append(at)
+        start = at = at + 16
+    return bounds
 
 
 def decompress_chunks(codec: int, data: Buffer, where: str = "", position: int = 0) -> Iterator[Buffer]:
@@ -220,7 +358,7 @@ def _decode_gzip(data: memoryview) -> Iterator[Buffer]:
         rest = member.unused_data
 
 
-def _decode_whole_gzip(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+def _decode_whole_gzip(data: memoryview, limit_bytes: int) -> bytes | None:
     member = zlib.decompressobj(_GZIP_WBITS)
     plain = member.decompress(data, limit_bytes)
     return plain if member.eof and not member.unused_data else None
@@ -230,14 +368,14 @@ def _decode_snappy(data: memoryview) -> Iterator[Buffer]:
     return map(_snappy_block, _split_snappy(data))
 
 
-def _decode_whole_snappy(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+def _decode_whole_snappy(data: memoryview, limit_bytes: int) -> bytes | None:
     plain = []
-    has_one_block = data[:20] == _XERIAL_HEADER + max(len(data) - 20, 1).to_bytes(4)
+    has_one_block = data[:20].tobytes() == _XERIAL_HEADER + max(len(data) - 20, 1).to_bytes(4)
     for block in (data[20:],) if has_one_block else _split_snappy(data):
-        if (limit_bytes := limit_bytes - cramjam.snappy.decompress_raw_len(block)) < 0:
+        if (limit_bytes := limit_bytes - _measure_snappy(block)) < 0:
             return None
-        plain.append(cramjam.snappy.decompress_raw(block))
-    return memoryview(plain[0]) if len(plain) == 1 else b"".join(plain)
+        plain.append(_decompress_snappy(block))
+    return b"".join(plain)
 
 
 def _split_snappy(data: memoryview) -> Iterator[memoryview]:
@@ -269,7 +407,7 @@ def _snappy_block(block: memoryview) -> Buffer:
             break
     if claimed > min(_SNAPPY_MAX_RATIO * block.nbytes, LIMIT_BYTES):
         raise _DecodeError(f"a block of {block.nbytes} bytes declares an impossible size of {claimed} bytes")
-    plain: Buffer = cramjam.snappy.decompress_raw(block)
+    plain: Buffer = _decompress_snappy(block)
     return plain
 
 
@@ -285,7 +423,7 @@ def _decode_lz4(data: memoryview) -> Iterator[Buffer]:
         rest = frame.unused_data
 
 
-def _decode_whole_lz4(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+def _decode_whole_lz4(data: memoryview, limit_bytes: int) -> bytes | None:
     context, _contexts.lz4 = _contexts.lz4 or lz4.frame.create_decompression_context(), None
     plain: bytes
     plain, read_bytes, is_complete = lz4.frame.decompress_chunk(
@@ -297,13 +435,50 @@ def _decode_whole_lz4(data: memoryview, limit_bytes: int) -> bytes | memoryview 
     return plain if read_bytes == len(data) else None
 
 
+@cython.cfunc
+@cython.inline
+@cython.exceptval(-1)
+def _read_little_endian(data: cython.const_uchar[::1], at: cython.Py_ssize_t, size: cython.int) -> cython.longlong:
+    value: cython.longlong = 0
+    for place in range(size):
+        value = value << 8 | data[at + size - 1 - place]
+    return value
+
+
+@cython.cfunc
+@cython.exceptval(-1)
+def _find_zstd_frame_end(
+    data: cython.const_uchar[::1], start: cython.Py_ssize_t, stop: cython.Py_ssize_t
+) -> cython.Py_ssize_t:
+    """Return the position after the frame at *start*, or 0 if it is invalid or passes *stop* (RFC 8878, section 3)."""
+    if stop - start < 8:
+        return 0
+    magic: cython.longlong = _read_little_endian(data, start, 4)
+    at: cython.Py_ssize_t = start + 8 + _read_little_endian(data, start + 4, 4)
+    if magic != _ZSTD_MAGIC:
+        return at if magic >> 4 == _ZSTD_SKIPPABLE >> 4 and at <= stop else 0
+    descriptor: cython.int = data[start + 4]
+    # A window and a content size take one byte at least. The dictionary id takes 0, 1, 2 or 4.
+    content_size_bytes: cython.int = 1 << (descriptor >> 6)
+    has_both: cython.bint = descriptor >> 6 != 0 and not descriptor & _ZSTD_SINGLE_SEGMENT
+    at = start + 5 + content_size_bytes + has_both + (1 << (descriptor & 3) >> 1)
+    block: cython.longlong = 0
+    while not block & 1:  # the last block
+        if at + 3 > stop:
+            return 0
+        block = _read_little_endian(data, at, 3)
+        at += 3 + (1 if block >> 1 & 3 == 1 else block >> 3)  # type 1 repeats a byte
+    at += descriptor & 4  # the checksum
+    return at if at <= stop else 0
+
+
 def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
     unpacker = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES)
-    at = 0
+    at: cython.Py_ssize_t = 0
     while at < data.nbytes:
         # The library silently accepts a truncated frame, so find the end of the frame first.
-        stop = zstd_frame_end(data, at)
-        if stop is None:
+        stop = _find_zstd_frame_end(data, at, len(data))
+        if not stop:
             raise _DecodeError("the frame is truncated or invalid")
         with unpacker.stream_reader(data[at:stop], read_across_frames=False) as reader:
             while piece := reader.read(CHUNK_BYTES):
@@ -311,10 +486,10 @@ def _decode_zstd(data: memoryview) -> Iterator[Buffer]:
         at = stop
 
 
-def _decode_whole_zstd(data: memoryview, limit_bytes: int) -> bytes | memoryview | None:
+def _decode_whole_zstd(data: memoryview, limit_bytes: int) -> bytes | None:
     frame = zstandard.get_frame_parameters(data)
     if frame.content_size == zstandard.CONTENTSIZE_UNKNOWN:
-        if zstd_frame_end(data, 0) != len(data):  # the library would ignore further bytes
+        if _find_zstd_frame_end(data, 0, len(data)) != len(data):  # the library would ignore further bytes
             return None
     elif not 0 < frame.content_size <= limit_bytes:
         return None
@@ -346,6 +521,10 @@ def _encode_xerial(data: memoryview) -> bytes:
     return out.getvalue()
 
 
+_measure_snappy, _decompress_snappy = cramjam.snappy.decompress_raw_len, cramjam.snappy.decompress_raw
+_decompress_snappy_into = cramjam.snappy.decompress_raw_into
+_LZ4_SEPARATOR = b"\x10\0\0\x80" + _SEPARATOR  # an uncompressed block
+_ZSTD_SEPARATOR = b"\x28\xb5\x2f\xfd\x20\x10\x81\0\0" + _SEPARATOR  # a frame with an uncompressed block
 _DECODERS: dict[int, Callable[[memoryview], Iterator[Buffer]]] = {
     Codec.GZIP: _decode_gzip,
     Codec.SNAPPY: _decode_snappy,

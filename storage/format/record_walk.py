@@ -10,10 +10,15 @@ from typing import Any, NamedTuple
 import cython
 
 from tierd.storage.format.batch_header import CODEC_MASK, HEADER_BYTES, LOG_APPEND_TIME
-from tierd.storage.format.compression import MAX_WHOLE_BYTES, decompress_whole
+from tierd.storage.format.compression import MAX_WHOLE_BYTES, decompress_group
 
 if cython.compiled:
-    from cython.cimports.tierd.native.libc import memcmp, memcpy, memmem  # type: ignore[import-untyped]
+    from cython.cimports.tierd.native.libc import (  # type: ignore[import-untyped]
+        PyByteArray_Resize,
+        memcmp,
+        memcpy,
+        memmem,
+    )
 
 IS_COMPILED: bool = cython.compiled
 """If False, the loops are tens of times slower, and they hold the GIL."""
@@ -286,23 +291,17 @@ class RecordCursor:
             headers.append((name, self._copy_field(self.field_at, self.field_length)))
         return self.offset_delta, self.timestamp_delta, key, value, tuple(headers)
 
-    def locate_keys(self, count: cython.int) -> array[int] | None:
-        """Return the position and length of each non-null key, or None unless there are *count* valid records."""
-        if not 0 <= count <= self.end:
-            return None
-        spans = array("q", [0]) * (2 * count)
-        view: cython.longlong[::1] = spans
-        used: cython.Py_ssize_t = 0
+    def list_keys(self, count: cython.int) -> list[bytes | None] | None:
+        """Return the keys, or None unless the buffer is exactly *count* valid records."""
+        keys = []
         try:
             for _ in range(count):
                 self._read_length()
                 self._read_body()
-                if self.key_length >= 0:
-                    view[used], view[used + 1] = self.key_at, self.key_length
-                    used += 2
+                keys.append(self._copy_field(self.key_at, self.key_length))
         except _INVALID:
             return None
-        return spans[:used] if self.at == self.end else None
+        return keys if count >= 0 and self.at == self.end else None
 
     # -- timestamps, for produce validation and uploads --
 
@@ -445,7 +444,10 @@ class _Output:
     @cython.exceptval(-1)
     def _resize(self, capacity_bytes: cython.Py_ssize_t) -> cython.int:
         self.int8s = self.int32s = self.int64s = None
-        self.buffer.resize(capacity_bytes // 8 * 8 + 8)
+        if cython.compiled:
+            PyByteArray_Resize(self.buffer, capacity_bytes // 8 * 8 + 8)
+        else:
+            self.buffer.resize(capacity_bytes // 8 * 8 + 8)
         view = memoryview(self.buffer)
         self.int8s, self.int32s, self.int64s = view, view.cast("i"), view.cast("q")
         return 0
@@ -464,7 +466,8 @@ class _Output:
 
     def finish(self) -> bytes:
         self.int8s = self.int32s = self.int64s = None
-        return self.buffer.take_bytes(self.size_bytes)
+        self.buffer.resize(self.size_bytes)
+        return self.buffer.take_bytes()
 
 
 @cython.final
@@ -523,44 +526,33 @@ class RecordPacker:
         Stop when the result has *max_bytes*, or before a batch that is invalid, too large or in an old format. Return
         the buffers and the next index.
         """
-        self.entries, self.index, self.max_bytes, self.scanned_bytes = (
-            memoryview(entries).cast("q"),
-            index,
-            max_bytes,
-            0,
-        )
-        self._allocate()
+        self.entries, self.index = memoryview(entries).cast("q"), index
+        self.max_bytes, self.scanned_bytes = max_bytes, 0
+        # Memory that is not written costs nothing, whereas a buffer that grows has to wait for the GIL.
+        self.data, self.rows, self.header_rows = _Output(max_bytes), _Output(max_bytes // 4), _Output(max_bytes // 4)
+        spans, bounds = self._list_payloads(), array("q")
         view, stored = memoryview(source), RecordCursor(source)
         while self._is_next_packable():
-            entry: cython.Py_ssize_t = self.index * _ENTRY_FIELDS
-            if not self.entries[entry + _ATTRIBUTES] & _CODEC_MASK:
-                is_packed: cython.bint = self._try_to_pack(stored, False)
-            else:
-                position: cython.Py_ssize_t = self.entries[entry + _POSITION]
-                payload = view[position + _HEADER_BYTES : position + self.entries[entry + _SIZE_BYTES]]
-                plain = decompress_whole(self.entries[entry + _ATTRIBUTES] & _CODEC_MASK, payload, MAX_WHOLE_BYTES)
-                is_packed = plain is not None and self._try_to_pack(RecordCursor(plain), True)
-            if not is_packed:
+            records, first = stored, self.index
+            if self.entries[first * _ENTRY_FIELDS + _ATTRIBUTES] & _CODEC_MASK:
+                plain, bounds = decompress_group(view, spans, first - index)
+                records = RecordCursor(plain)
+            if not self._try_to_pack(records, bounds, records is stored) or self.index == first:
                 break
         return (self.data.finish(), self.rows.finish(), self.header_rows.finish()), self.index
 
     @cython.cfunc
-    @cython.exceptval(-1)
-    def _allocate(self) -> cython.int:
-        """Size the buffers for all records, so that they rarely have to wait for the GIL to grow."""
-        size_bytes: cython.longlong = 0
-        count: cython.longlong = 0
-        entry: cython.Py_ssize_t = self.index * _ENTRY_FIELDS
-        while entry < len(self.entries) and size_bytes < self.max_bytes:
-            size_bytes += max(0, self.entries[entry + _SIZE_BYTES])
-            count += max(0, self.entries[entry + _COUNT])
-            entry += _ENTRY_FIELDS
-        if self.has_filter:
-            size_bytes, count = size_bytes // 8, count // 8
-        self.data = _Output(min(size_bytes, self.max_bytes))
-        self.rows = _Output(min(count * _ROW_BYTES, self.max_bytes))
-        self.header_rows = _Output(4096)
-        return 0
+    def _list_payloads(self) -> Any:
+        """Return the spans of the remaining entries for `decompress_group`."""
+        spans = array("q", [0]) * (3 * (len(self.entries) // _ENTRY_FIELDS - self.index))
+        view: cython.longlong[::1] = spans
+        for number in range(len(view) // 3):
+            entry: cython.Py_ssize_t = (self.index + number) * _ENTRY_FIELDS
+            if self.entries[entry + _MAGIC] == 2:
+                view[3 * number] = self.entries[entry + _ATTRIBUTES] & _CODEC_MASK
+                view[3 * number + 1] = self.entries[entry + _POSITION] + _HEADER_BYTES
+                view[3 * number + 2] = self.entries[entry + _POSITION] + self.entries[entry + _SIZE_BYTES]
+        return spans
 
     @cython.cfunc
     @cython.nogil
@@ -579,17 +571,16 @@ class RecordPacker:
 
     @cython.cfunc
     @cython.exceptval(-1)
-    def _try_to_pack(self, records: RecordCursor, is_decompressed: cython.bint) -> cython.bint:
-        """Pack one decompressed batch, or all the uncompressed ones that come next. Return False at an invalid one."""
+    def _try_to_pack(
+        self, records: RecordCursor, bounds: cython.const_longlong[::1], is_stored: cython.bint
+    ) -> cython.bint:
+        """Pack the next uncompressed batches, or the decompressed ones at *bounds*. Return False at an invalid one."""
         try:
-            if not is_decompressed:
+            if is_stored or (len(bounds) and bounds[len(bounds) - 1] >= _LONG_LOOP_BYTES):
                 with cython.nogil:
-                    self._pack_uncompressed(records)
-            elif records.end < _LONG_LOOP_BYTES:
-                self._pack_batch(records)
+                    self._pack_batches(records, bounds, is_stored)
             else:
-                with cython.nogil:
-                    self._pack_batch(records)
+                self._pack_batches(records, bounds, is_stored)
         except _INVALID:
             self.data.size_bytes, self.rows.size_bytes = self.data_before, self.rows_before
             self.header_rows.size_bytes = self.header_rows_before
@@ -599,11 +590,20 @@ class RecordPacker:
     @cython.cfunc
     @cython.nogil
     @cython.exceptval(-1)
-    def _pack_uncompressed(self, records: RecordCursor) -> cython.int:
-        while self._is_next_packable() and not self.entries[self.index * _ENTRY_FIELDS + _ATTRIBUTES] & _CODEC_MASK:
+    def _pack_batches(
+        self, records: RecordCursor, bounds: cython.const_longlong[::1], is_stored: cython.bint
+    ) -> cython.int:
+        bound: cython.Py_ssize_t = 0
+        while self._is_next_packable():
             entry: cython.Py_ssize_t = self.index * _ENTRY_FIELDS
-            position: cython.Py_ssize_t = min(self.entries[entry + _POSITION], len(records.data))
-            records.at, records.end = position + _HEADER_BYTES, position + self.entries[entry + _SIZE_BYTES]
+            if is_stored and not self.entries[entry + _ATTRIBUTES] & _CODEC_MASK:
+                position: cython.Py_ssize_t = min(self.entries[entry + _POSITION], len(records.data))
+                records.at, records.end = position + _HEADER_BYTES, position + self.entries[entry + _SIZE_BYTES]
+            elif not is_stored and bound < len(bounds):
+                records.at, records.end = bounds[bound], bounds[bound + 1]
+                bound += 2
+            else:
+                break
             self._pack_batch(records)
         return 0
 

@@ -18,7 +18,7 @@ from tierd.query.records.events import UNREADABLE, MissingRecords, explain
 from tierd.query.records.plan import PartitionLog, ReadPlan, SegmentRead, plan_partition
 from tierd.query.records.selection import Selection
 from tierd.reader.inventory.bucket_inventory import open_inventory
-from tierd.reader.key_hashes import HASH_BYTES, hash_keys, hash_spans, sort_distinct
+from tierd.reader.key_hashes import HASH_BYTES, hash_keys, sort_distinct
 from tierd.reader.key_index import (
     MAX_RANGES,
     ExcludedRanges,
@@ -405,6 +405,7 @@ def hash_ranges(read: SegmentRead, downloads: ReadAhead, secret: bytes) -> Itera
 
 def _hash_batch(batch: memoryview, header: BatchHeader, secret: bytes) -> bytes:
     plain = None if header.is_legacy else decompress_whole(header.codec, batch[HEADER_BYTES:], _MAX_PLAIN_BYTES)
-    if plain is not None and (spans := RecordCursor(plain).locate_keys(header.count)) is not None:
-        return hash_spans(plain, spans, secret)
-    return b"".join(hash_keys(part.keys, secret) for part in iter_large_batch(batch, header, _MAX_PLAIN_BYTES))
+    if plain is not None and (keys := RecordCursor(plain).list_keys(header.count)) is not None:
+        return hash_keys(keys, secret)
+    parts = iter_large_batch(batch, header, _MAX_PLAIN_BYTES)
+    return b"".join(hash_keys(list(set(part.keys)), secret) for part in parts)

@@ -5,7 +5,7 @@ Hashes are passed as bytes that hold native 32-bit integers. Cython compiles thi
 
 import struct
 from array import array
-from collections.abc import Buffer, Iterable, Sequence
+from collections.abc import Buffer, Sequence
 from itertools import accumulate, pairwise
 
 import cython
@@ -15,33 +15,37 @@ _HASH_BITS = cython.declare(cython.int, 32)
 _PRECISION_BITS = 17
 """A range falsely appears to have a key in fewer than one of 2 ** 17 lookups, and a hash takes under 3 bytes."""
 _U64 = cython.declare(cython.ulonglong, 2**64 - 1)
-_SECRET = struct.Struct("<QQ")
+_SEED_0 = cython.declare(cython.ulonglong, 0x736F6D6570736575)
+_SEED_1 = cython.declare(cython.ulonglong, 0x646F72616E646F6D)
+_SEED_2 = cython.declare(cython.ulonglong, 0x6C7967656E657261)
+_SEED_3 = cython.declare(cython.ulonglong, 0x7465646279746573)
+_unpack_secret = struct.Struct("<QQ").unpack
 
 
-def hash_spans(data: Buffer, spans: array[int], secret: bytes) -> bytes:
-    """Return the upper 32 bits of SipHash-2-4 for each position and length in *spans*. *secret* has 16 bytes."""
-    keys: cython.const_uchar[::1] = data
-    bounds: cython.const_longlong[::1] = spans
-    hashes = array("I", [0]) * (len(spans) // 2)
-    view: cython.uint[::1] = hashes
-    start: cython.ulonglong[4]
-    k0, k1 = _SECRET.unpack(secret)
-    start = [k0 ^ 0x736F6D6570736575, k1 ^ 0x646F72616E646F6D, k0 ^ 0x6C7967656E657261, k1 ^ 0x7465646279746573]
+def hash_keys(keys: list[bytes | None], secret: bytes) -> bytes:
+    """Return the upper 32 bits of SipHash-2-4 for each key that is not null. *secret* has 16 bytes."""
+    hashes = []
+    k0: cython.ulonglong
+    k1: cython.ulonglong
+    k0, k1 = _unpack_secret(secret)
     mask: cython.ulonglong = _U64
-    for number in range(len(view)):
-        v0: cython.ulonglong = start[0]
-        v1: cython.ulonglong = start[1]
-        v2: cython.ulonglong = start[2]
-        v3: cython.ulonglong = start[3]
-        at: cython.Py_ssize_t = bounds[2 * number]
-        length: cython.Py_ssize_t = bounds[2 * number + 1]
+    key: bytes | None
+    for key in keys:
+        if key is None:
+            continue
+        v0: cython.ulonglong = k0 ^ _SEED_0
+        v1: cython.ulonglong = k1 ^ _SEED_1
+        v2: cython.ulonglong = k0 ^ _SEED_2
+        v3: cython.ulonglong = k1 ^ _SEED_3
+        at: cython.Py_ssize_t = 0
+        length: cython.Py_ssize_t = len(key)
         # The last word has the remaining bytes and the length. One more step without a word finalizes the hash.
         left: cython.Py_ssize_t = length
         while left >= -8:
             word: cython.ulonglong = length & 0xFF if 0 <= left < 8 else 0
             word <<= 56
             for place in range(min(left, 8)):
-                byte: cython.ulonglong = keys[at + place]
+                byte: cython.ulonglong = key[at + place]
                 word |= byte << 8 * place
             v2 ^= 0xFF if left < 0 else 0
             v3 ^= word
@@ -53,21 +57,12 @@ def hash_spans(data: Buffer, spans: array[int], secret: bytes) -> bytes:
                 v2 = (v2 << 32 | v2 >> 32) & mask
             v0 ^= word
             at, left = at + 8, left - 8
-        view[number] = (v0 ^ v1 ^ v2 ^ v3) >> 32
-    return hashes.tobytes()
+        hashes.append((v0 ^ v1 ^ v2 ^ v3) >> 32)
+    return array("I", hashes).tobytes()
 
 
 def hash_key(key: bytes, secret: bytes) -> int:
-    return array("I", hash_spans(key, array("q", [0, len(key)]), secret))[0]
-
-
-def hash_keys(keys: Iterable[bytes | None], secret: bytes) -> bytes:
-    """Return the hashes of the keys that are not null, in any order and possibly repeated."""
-    distinct, spans, at = [key for key in set(keys) if key is not None], array("q"), 0
-    for key in distinct:
-        spans.extend((at, len(key)))
-        at += len(key)
-    return hash_spans(b"".join(distinct), spans, secret)
+    return array("I", hash_keys([key], secret))[0]
 
 
 def sort_distinct(hashes: bytes) -> bytes:

@@ -1,13 +1,17 @@
 """Streams from other producers decode, and malicious ones are rejected in bounded memory."""
 
 import tracemalloc
+from array import array
+from random import Random
 
 import cramjam
 import lz4.frame
 import pytest
 import zstandard
 
+from kit.harnesses.uncompiled import SCALE, uncompiled
 from tierd.base.errors import CorruptFile
+from tierd.storage.format import compression
 from tierd.storage.format.compression import CHUNK_BYTES, Codec, compress, decompress, decompress_chunks
 
 PLAIN = b"".join(b"%d:some words " % i for i in range(50_000))
@@ -74,3 +78,62 @@ def test_snappy_block_with_an_impossible_size_is_rejected() -> None:
 def test_unknown_codec_is_rejected() -> None:
     with pytest.raises(CorruptFile, match="unknown compression codec 5"):
         decompress(5, b"x")
+
+
+def decompress_groups(payloads):
+    """Return what each (codec, payload) decompresses to, or None, and the number of groups."""
+    data, spans, found, groups = b"", array("q"), [], 0
+    for codec, payload in payloads:
+        spans.extend((codec, len(data), len(data := data + payload)))
+    while len(found) < len(payloads):
+        plain, bounds = compression.decompress_group(memoryview(data), spans, len(found))
+        found += [bytes(plain[start:stop]) for start, stop in zip(bounds[::2], bounds[1::2], strict=True)] or [None]
+        groups += 1
+    return found, groups
+
+
+def random_payload(random, codec):
+    pieces = [b"", b"\xf7" * 40, random.randbytes(30), PLAIN[: random.randrange(2000)]]
+    plain = bytes(300_000) if random.random() < 0.02 else b"".join(random.choices(pieces, k=3))
+    stream = zstandard.ZstdCompressor(level=random.choice([1, 3]), write_checksum=random.random() < 0.5).compressobj()
+    variants = {
+        Codec.SNAPPY: bytes(cramjam.snappy.compress_raw(plain)),
+        Codec.LZ4: lz4.frame.compress(plain),
+        Codec.ZSTD: stream.compress(plain) + stream.flush(),
+    }
+    payload = variants[codec] if codec in variants and random.random() < 0.3 else compress(codec, plain)
+    if random.random() < 0.15:
+        at = random.choice([random.randrange(12), random.randrange(len(payload))])
+        payload = payload[:at] + random.randbytes(random.randrange(2)) + payload[at + random.choice([1, 1, 9, MIB]) :]
+    return payload
+
+
+def test_a_payload_in_a_group_decompresses_as_it_does_alone():
+    for seed in range(200 * SCALE):
+        random = Random(seed)
+        codecs = [codec for codec in random.choices(COMPRESSED, k=2) for _ in range(random.randint(1, 6))]
+        payloads = [(codec, random_payload(random, codec)) for codec in codecs]
+        found, _ = decompress_groups(payloads)
+        with uncompiled():
+            assert decompress_groups(payloads)[0] == found
+        for (codec, payload), plain in zip(payloads, found, strict=True):
+            if plain is None:
+                assert compression.decompress_whole(codec, memoryview(payload), 8 * MIB) is None, seed
+            else:
+                assert plain == b"".join(decompress_chunks(codec, payload)), seed
+
+
+@pytest.mark.parametrize("codec", [Codec.SNAPPY, Codec.LZ4, Codec.ZSTD])
+def test_small_payloads_are_not_decompressed_one_by_one(codec, monkeypatch):
+    monkeypatch.setattr(compression, "decompress_whole", None)
+    plain = [b"record %d" % number for number in range(20)]
+    monkeypatch.setattr(compression._contexts, "ratio", 16.0)
+    assert decompress_groups([(codec, compress(codec, item)) for item in plain]) == (plain, 1)
+
+
+@pytest.mark.parametrize("codec", COMPRESSED)
+def test_a_group_of_bombs_is_decompressed_in_bounded_memory(codec):
+    bomb = compress(codec, bytes(400_000))
+    plain, bounds = compression.decompress_group(memoryview(bomb), array("q", [codec, 0, len(bomb)] * 100), 0)
+    assert len(plain) < MIB
+    assert bounds.tolist() == [0, 400_000]

@@ -14,7 +14,7 @@ import cython
 from tierd.query.records.packed_records import PackedRecords
 
 if cython.compiled:
-    from cython.cimports.tierd.native.libc import memcpy, strlen  # type: ignore[import-untyped]
+    from cython.cimports.tierd.native.libc import PyByteArray_Resize, memcpy, strlen  # type: ignore[import-untyped]
 
 IS_FAST: bool = cython.compiled
 """Uncompiled, a loop over bytes is many times slower than the formatting of lists with the methods of `bytes`."""
@@ -33,6 +33,8 @@ class Style(IntEnum):
 _DAY_MS = cython.declare(cython.longlong, 86_400_000)
 _YEAR_10000_MS = cython.declare(cython.longlong, 253_402_300_800_000)
 _WORD_BYTES = cython.declare(cython.int, 8)
+_UNUSUAL_PAIR = cython.declare(cython.int, 33)
+"""A length that eight usual pairs do not reach together."""
 _PIECE_BYTES = cython.declare(cython.int, 16 * 1024)
 """A long field is escaped in pieces, because space for the worst case is reserved."""
 
@@ -44,6 +46,9 @@ class _Escapes:
 
     words: cython.ulonglong[256]
     lengths: cython.uchar[256]
+    pair_words: cython.uint[65536]
+    pair_lengths: cython.uchar[65536]
+    """The same for two ASCII bytes that take at most two each. All other pairs have the length _UNUSUAL_PAIR."""
     delimiter: cython.uchar
     """The one printable character that is escaped besides the backslash."""
 
@@ -52,6 +57,16 @@ class _Escapes:
         texts = [escapes.get(code) or bytes([code]) for code in range(256)]
         self.words = [int.from_bytes(text.ljust(_WORD_BYTES), sys.byteorder) for text in texts]
         self.lengths = [len(text) for text in texts]
+        if cython.compiled:
+            both: cython.uchar[16] = [0] * 16
+            pair: cython.ushort = 0
+            codes: cython.p_uchar = cython.cast(cython.p_uchar, cython.address(pair))
+            for number in range(65536):
+                pair = number
+                self.pair_lengths[pair] = _UNUSUAL_PAIR
+                if codes[0] | codes[1] < 0x80 and max(self.lengths[codes[0]], self.lengths[codes[1]]) <= 2:
+                    self.pair_lengths[pair] = _escape_byte(codes[1], self, both, _escape_byte(codes[0], self, both, 0))
+                    memcpy(cython.address(self.pair_words[pair]), both, 4)
 
 
 _SHORT = {ord("\\"): b"\\\\", ord("\t"): b"\\t", ord("\n"): b"\\n", ord("\r"): b"\\r"}
@@ -108,9 +123,9 @@ class _Writer:
         expected_bytes: cython.Py_ssize_t = 0
         for row in range(len(self.spans) // 10):
             value_bytes: cython.Py_ssize_t = max(0, self.spans[10 * row + 7])
-            expected_bytes += literal_bytes + 64 + value_bytes + (0 if self.is_raw else value_bytes // 3)
-        self.out = self.buffer = bytearray(expected_bytes)
-        self.to = 0
+            expected_bytes += literal_bytes + 256 + value_bytes + (0 if self.is_raw else value_bytes // 2)
+        self.buffer, self.to = bytearray(), 0
+        self._grow(expected_bytes)
 
     @cython.cfunc
     def _release_buffer(self) -> None:
@@ -118,7 +133,8 @@ class _Writer:
 
     def finish(self) -> bytes:
         self._release_buffer()
-        return self.buffer.take_bytes(self.to)
+        self.buffer.resize(self.to)
+        return self.buffer.take_bytes()
 
     @cython.cfunc
     @cython.inline
@@ -133,7 +149,11 @@ class _Writer:
     @cython.exceptval(-1)
     def _grow(self, more_bytes: cython.Py_ssize_t) -> cython.int:
         self._release_buffer()
-        self.buffer.resize(self.to + self.to // 2 + more_bytes + _WORD_BYTES)
+        size_bytes: cython.Py_ssize_t = self.to + self.to // 2 + more_bytes + _WORD_BYTES
+        if cython.compiled:
+            PyByteArray_Resize(self.buffer, size_bytes)
+        else:
+            self.buffer.resize(size_bytes)
         self.out = self.buffer
         return 0
 
@@ -188,19 +208,6 @@ class _Writer:
         return self.write_bytes(text, len(text))
 
     @cython.cfunc
-    @cython.inline
-    @cython.nogil
-    @cython.exceptval(-1)
-    def _write_digits(self, number: cython.ulonglong, width: cython.int) -> cython.int:
-        self._reserve(width)
-        out: cython.p_uchar = cython.address(self.out[self.to]) if cython.compiled else memoryview(self.out)[self.to :]
-        for place in range(width - 1, -1, -1):
-            out[place] = ord("0") + number % 10
-            number //= 10
-        self.to += width
-        return 0
-
-    @cython.cfunc
     @cython.nogil
     @cython.exceptval(-1)
     def _write_number(self, number: cython.longlong) -> cython.int:
@@ -212,7 +219,10 @@ class _Writer:
         limit: cython.ulonglong = 10
         while magnitude >= limit:  # a magnitude has at most 19 digits
             width, limit = width + 1, limit * 10
-        return self._write_digits(magnitude, width)
+        self._reserve(width)
+        out: cython.p_uchar = cython.address(self.out[self.to]) if cython.compiled else memoryview(self.out)[self.to :]
+        self.to += _put_digits(out, 0, width, magnitude)
+        return 0
 
     @cython.cfunc
     @cython.nogil
@@ -221,27 +231,22 @@ class _Writer:
         if not 0 <= time_ms < _YEAR_10000_MS:
             return self._write_number(time_ms)
         # Years are counted from March, so that a leap day is their last. The calendar repeats after 146,097 days.
-        days: cython.longlong = time_ms // _DAY_MS + 719_468
-        day_of_era: cython.longlong = days % 146_097
-        year: cython.longlong = (day_of_era - day_of_era // 1460 + day_of_era // 36_524 - day_of_era // 146_096) // 365
-        day_of_year: cython.longlong = day_of_era - (365 * year + year // 4 - year // 100)
-        month: cython.longlong = (5 * day_of_year + 2) // 153
-        day_ms: cython.longlong = time_ms % _DAY_MS
-        self._write_time_part(days // 146_097 * 400 + year + (month >= 10), 4, b"-")
-        self._write_time_part((month + 2) % 12 + 1, 2, b"-")
-        self._write_time_part(day_of_year - (153 * month + 2) // 5 + 1, 2, b"T")
-        self._write_time_part(day_ms // 3_600_000, 2, b":")
-        self._write_time_part(day_ms // 60_000 % 60, 2, b":")
-        self._write_time_part(day_ms // 1000 % 60, 2, b".")
-        return self._write_time_part(day_ms % 1000, 3, b"Z")
-
-    @cython.cfunc
-    @cython.inline
-    @cython.nogil
-    @cython.exceptval(-1)
-    def _write_time_part(self, number: cython.longlong, width: cython.int, suffix: cython.p_const_char) -> cython.int:
-        self._write_digits(number, width)
-        return self._write_literal(suffix)
+        days: cython.uint = time_ms // _DAY_MS + 719_468
+        day_of_era: cython.uint = days % 146_097
+        year: cython.uint = (day_of_era - day_of_era // 1460 + day_of_era // 36_524 - day_of_era // 146_096) // 365
+        day_of_year: cython.uint = day_of_era - (365 * year + year // 4 - year // 100)
+        month: cython.uint = (5 * day_of_year + 2) // 153
+        day_ms: cython.uint = time_ms % _DAY_MS
+        at: cython.Py_ssize_t = self.to
+        self._write_literal(b"YYYY-MM-DDThh:mm:ss.fffZ")
+        out: cython.p_uchar = cython.address(self.out[at]) if cython.compiled else memoryview(self.out)[at:]
+        _put_digits(out, 0, 4, days // 146_097 * 400 + year + (month >= 10))
+        _put_digits(out, 5, 2, (month + 2) % 12 + 1)
+        _put_digits(out, 8, 2, day_of_year - (153 * month + 2) // 5 + 1)
+        _put_digits(out, 11, 2, day_ms // 3_600_000)
+        _put_digits(out, 14, 2, day_ms // 60_000 % 60)
+        _put_digits(out, 17, 2, day_ms // 1000 % 60)
+        return _put_digits(out, 20, 3, day_ms % 1000)
 
     @cython.cfunc
     @cython.nogil
@@ -267,29 +272,31 @@ class _Writer:
     @cython.cfunc
     @cython.nogil
     @cython.exceptval(-1)
-    def _write_escaped(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t, escapes: _Escapes) -> cython.int:
-        while at < stop:
-            piece_bytes: cython.Py_ssize_t = min(stop - at, _PIECE_BYTES)
-            self._open(at, piece_bytes, 6 * piece_bytes)
-            self.to += _escape(self.source, piece_bytes, escapes, self.target)
-            at += piece_bytes
-        return 0
-
-    @cython.cfunc
-    @cython.nogil
-    @cython.exceptval(-1)
-    def _skip_ascii(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.Py_ssize_t:
-        while cython.compiled and at + 16 <= min(stop, len(self.data)):
-            block: cython.p_const_uchar = cython.address(self.data[at])
-            bits: cython.uchar = 0
-            for place in range(16):
-                bits |= block[place]
-            if bits > 0x7F:
-                break
-            at += 16
-        while at < stop and self.data[at] < 0x80:
-            at += 1
-        return at
+    def _write_escaped(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t, escapes: _Escapes) -> cython.Py_ssize_t:
+        """Write the byte at *at*, and at most a piece of the ASCII after it. Return the position after that."""
+        length: cython.Py_ssize_t = min(stop - at, _PIECE_BYTES)
+        self._open(at, length, 6 * length + 8 * _UNUSUAL_PAIR)
+        data, out = self.source, self.target
+        done: cython.Py_ssize_t = 0
+        to: cython.Py_ssize_t = 0
+        while done < length and (data[done] < 0x80 or not done):
+            if cython.compiled:
+                while length - done >= 32 and _is_plain(data + done, escapes):
+                    memcpy(out + to, data + done, 32)
+                    done, to = done + 32, to + 32
+                size_bytes: cython.Py_ssize_t = 0
+                while length - done >= 16 and size_bytes != 16:  # after an escape, more are likely
+                    if (size_bytes := _escape_pairs(data + done, escapes, out + to)) >= _UNUSUAL_PAIR:
+                        break
+                    done, to = done + 16, to + size_bytes
+                if size_bytes == 16:
+                    continue
+            for _ in range(min(16, length - done)):
+                if data[done] > 0x7F and done:
+                    break
+                done, to = done + 1, _escape_byte(data[done], escapes, out, to)
+        self.to += to
+        return at + done
 
     @cython.cfunc
     @cython.inline
@@ -312,51 +319,42 @@ class _Writer:
     @cython.cfunc
     @cython.nogil
     @cython.exceptval(-1)
-    def _is_utf8(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.bint:
-        while at < stop:
-            if self.data[at] < 0x80:
-                at = self._skip_ascii(at, stop)
-                continue
-            code: cython.int = self._decode_character(at, stop)
-            if not code:
-                return False
-            at += _measure_character(code)
-        return True
-
-    @cython.cfunc
-    @cython.nogil
-    @cython.exceptval(-1)
     def _write_json(self, at: cython.Py_ssize_t, length: cython.Py_ssize_t, is_base64: cython.bint) -> cython.int:
         if length < 0:
             return self._write_literal(b"null")
-        if not is_base64 and not self._is_utf8(at, at + length):
-            self._write_literal(b'{"base64":')
-            self._write_json(at, length, True)
-            return self._write_literal(b"}")
+        start: cython.Py_ssize_t = self.to
         self._write_literal(b'"')
         if is_base64:
             self._write_base64(at, at + length)
-        else:
-            self._write_escaped(at, at + length, _JSON)
+        elif not self._write_text(at, at + length, _JSON):
+            self.to = start
+            self._write_literal(b'{"base64":')
+            self._write_json(at, length, True)
+            return self._write_literal(b"}")
         return self._write_literal(b'"')
 
     @cython.cfunc
+    @cython.inline
     @cython.nogil
     @cython.exceptval(-1)
-    def _write_text(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t, escapes: _Escapes) -> cython.int:
-        """Write printable characters unchanged, and escape the bytes of all others."""
+    def _write_text(self, at: cython.Py_ssize_t, stop: cython.Py_ssize_t, escapes: _Escapes) -> cython.bint:
+        """Write printable characters unchanged, and escape the bytes of all others.
+
+        JSON keeps every character beyond ASCII, and returns False at invalid UTF-8.
+        """
         while at < stop:
             start: cython.Py_ssize_t = at
             while at < stop and self.data[at] > 0x7F:
                 code: cython.int = self._decode_character(at, stop)
-                if not _is_printable(code):
+                if self.is_json and not code:
+                    return False
+                if not self.is_json and not _is_printable(code):
                     break
                 at += _measure_character(code)
             self._write_raw(start, at - start)
             if at < stop:  # the remaining bytes of a control character follow as invalid ones
-                start, at = at, self._skip_ascii(at + 1, stop)
-                self._write_escaped(start, at, escapes)
-        return 0
+                at = self._write_escaped(at, stop, escapes)
+        return True
 
     @cython.cfunc
     @cython.nogil
@@ -423,6 +421,17 @@ class _Writer:
 @cython.inline
 @cython.nogil
 @cython.exceptval(check=False)
+def _put_digits(out: cython.p_uchar, at: cython.int, width: cython.int, number: cython.ulonglong) -> cython.int:
+    for place in range(width):
+        out[at + width - 1 - place] = ord("0") + number % 10
+        number //= 10
+    return width
+
+
+@cython.cfunc
+@cython.inline
+@cython.nogil
+@cython.exceptval(check=False)
 def _measure_character(code: cython.int) -> cython.int:
     return 2 if code < 0x800 else 3 if code < 0x10000 else 4
 
@@ -441,24 +450,15 @@ def _is_printable(code: cython.int) -> cython.bint:
 @cython.inline
 @cython.nogil
 @cython.exceptval(check=False)
-def _escape(
-    data: cython.p_const_uchar, length: cython.Py_ssize_t, escapes: _Escapes, out: cython.p_uchar
-) -> cython.Py_ssize_t:
-    """Return the size of the result. *out* needs six times the *length*, and a word."""
-    at: cython.Py_ssize_t = 0
+def _escape_pairs(data: cython.p_const_uchar, escapes: _Escapes, out: cython.p_uchar) -> cython.Py_ssize_t:
+    """Write 16 bytes, and return the size of the result. From _UNUSUAL_PAIR on, that is invalid."""
     to: cython.Py_ssize_t = 0
-    if cython.compiled:
-        while length - at >= 32:  # for shorter blocks, the branch is hard to predict in JSON values
-            if _is_plain(data + at, escapes):
-                memcpy(out + to, data + at, 32)
-                to += 32
-            else:
-                for eighth in range(at, at + 32, 8):
-                    for place in range(8):
-                        to = _escape_byte(data[eighth + place], escapes, out, to)
-            at += 32
-    for rest in range(at, length):
-        to = _escape_byte(data[rest], escapes, out, to)
+    pair: cython.ushort = 0
+    for place in range(8):
+        memcpy(cython.address(pair), data + 2 * place, 2)
+        length: cython.Py_ssize_t = escapes.pair_lengths[pair]
+        memcpy(out + to, cython.address(escapes.pair_words[pair]), 4)
+        to += length
     return to
 
 

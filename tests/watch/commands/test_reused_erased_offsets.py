@@ -19,6 +19,7 @@ from kit.harnesses.truncation import (
     verify_deep,
 )
 from kit.harnesses.watch_erasure import apply_observed, create_eraser, erase, get_head, record, search
+from kit.harnesses.watch_findings import settle
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, fail_uploads, with_watched_replica
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.retry import GRACE_MS
@@ -26,6 +27,7 @@ from tierd.remote.format.heads import HEAD
 from tierd.storage.format import file_names
 from tierd.tiering.erase.plan import EraseTarget
 from tierd.tiering.interface.command_results import CommandOutcome
+from tierd.watch.cluster.cluster_client import TopicLookup
 from tierd.watch.commands.copy_command import vouch_for_pins
 
 
@@ -256,6 +258,22 @@ async def test_repeated_record_of_an_erasure_does_not_uncover_a_later_one(watche
     before = get_head(watched)
     await create_eraser(watched).record(first)
     assert (get_head(watched), before.erased_epoch_end) == (before, 8)
+
+
+@with_watched_replica()
+async def test_unconfirmed_new_records_at_erased_offsets_are_reported_as_stranded(watched):
+    await erase_and_truncate(watched)
+    await archive(watched, 2)
+    watched.replica.append(3)
+    watched.cluster.look_up_topics = lambda names: TopicLookup("", {}, dict.fromkeys(names, "denied"))
+    watched.delete_topic()
+    await watched.cycle()
+    await settle(watched)
+    (failure,) = watched.failures
+    assert "offsets 2 to 4 are kept in" in failure
+    await vouch_for_pins(watched.tierer.pipeline, "orders", is_dry_run=False)
+    await settle(watched)
+    assert (read_topics(watched)[1], watched.failures, watched.pinned_logs) == ([values(0, 5, 1)], [], [])
 
 
 # --- pins that a truncation has discarded -----------------------------------------------------------------------------

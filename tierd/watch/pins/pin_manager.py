@@ -340,7 +340,7 @@ class PinManager:
         return start == stop or (is_same_epoch and covers(spans, start, stop))
 
     def _release_pins(self, failures: _Failures) -> None:
-        """Unpin the segments that the bucket has, and mark those that the operator vouches for as stable."""
+        """Unpin the segments that the bucket has."""
         sole_copies: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in () if self.context.claim_status.is_emptied else self.pins.parts:  # the last scan is out of date
             with self._recording_errors("cannot unpin uploaded segments", failures):

@@ -187,12 +187,12 @@ class StrandedPins:
 
     def _find(self) -> Iterator[StrandedRecords]:
         for found in self.pins.stranded():
-            start = max(found.start, self.erased.find_erased_end(found.part, self.broker.replicas.get(found.part)))
             head, durable = self.durable_ranges(found.part)
-            if head is not None and divergence_start(head, read_epochs(found.folder)) is None:
-                start = next((span[0] for span in uncovered(durable, start, found.stop)), found.stop)
-            if start < found.stop:
-                yield replace(found, start=start)
+            if head is None or divergence_start(head, read_epochs(found.folder)) is not None:
+                durable = ()
+            durable = self.erased.correct_durable(found.part, self.broker.replicas.get(found.part), durable)
+            if missing := uncovered(durable, found.start, found.stop):
+                yield replace(found, start=missing[0][0])
 
     def list_purged(self, part: PartitionId) -> list[Span]:
         """Return the offsets of the stranded and unconnected pins that a purge has made unnecessary."""

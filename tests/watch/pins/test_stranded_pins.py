@@ -22,7 +22,7 @@ def test_only_what_the_bucket_keeps_lacking_is_reported(tmp_path, durable, repor
     broker = Mock(replicas={PART: Mock()}, topics={}, **{"last_scan.replicas.by_topic": {}})
     found = [StrandedRecords(PART, tmp_path, 20, 30)]
     pins = SimpleNamespace(stranded=lambda: found, origin_of=lambda _: None)
-    erased = SimpleNamespace(find_erased_end=lambda *_: 0)
+    erased = SimpleNamespace(correct_durable=lambda part, replica, spans: spans)
     stranded = StrandedPins(
         context, broker, pins, erased, SimpleNamespace(list_stranded=list), lambda _: (head, durable)
     )

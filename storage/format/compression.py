@@ -23,7 +23,7 @@ import zstandard
 from tierd.base.errors import CorruptFile
 
 if cython.compiled:
-    from cython.cimports.tierd.native.libc import memchr, memcmp  # type: ignore[import-untyped]
+    from cython.cimports.tierd.native.libc import memchr, memcmp, memcpy  # type: ignore[import-untyped]
 
 CHUNK_BYTES = 256 * 1024
 """The maximum size of a decompressed chunk. A snappy block can be larger, because it cannot be split."""
@@ -84,6 +84,8 @@ class _ThreadContexts(threading.local):
     zstd: zstandard.ZstdDecompressor | None = None
     lz4: object = None
     joined: bytearray | None = None
+    plain: bytearray | None = None
+    """The reused input and output of a group."""
     ratio = 16.0
     """The compression ratio of the last group."""
 
@@ -160,7 +162,7 @@ class _Group:
     @cython.cfunc
     def decompress_snappy(self) -> Any:
         """Decompress payloads of one block in place. Joined, a block could refer to the data of the one before."""
-        plain = _contexts.joined = _contexts.joined or bytearray(_JOINED_LIMIT_BYTES)
+        plain = _contexts.plain = _contexts.plain or bytearray(_JOINED_LIMIT_BYTES)
         view, codec = memoryview(plain), self.spans[3 * self.first]
         size_bytes: cython.Py_ssize_t = 0
         row: cython.Py_ssize_t
@@ -186,30 +188,40 @@ class _Group:
         """Decompress two or more zstd frames, or the blocks of LZ4 frames, in one call. Otherwise return None."""
         max_bytes: cython.Py_ssize_t = int(_GROUP_BYTES / _contexts.ratio)
         is_lz4: cython.bint = codec == Codec.LZ4
-        pieces = []
+        if not is_lz4 and codec != Codec.ZSTD:
+            return None
+        joined = _contexts.joined = _contexts.joined or bytearray(_JOINED_LIMIT_BYTES)
+        out: cython.uchar[::1] = joined
+        separator: cython.const_uchar[::1] = _LZ4_SEPARATOR if is_lz4 else _ZSTD_SEPARATOR
+        header_bytes: cython.Py_ssize_t = 7 if is_lz4 else 0
+        end_bytes: cython.Py_ssize_t = 4 if is_lz4 else 0
+        to: cython.Py_ssize_t = header_bytes
+        count: cython.Py_ssize_t = 0
         row: cython.Py_ssize_t
-        for row in range(3 * self.first, len(self.spans) if is_lz4 or codec == Codec.ZSTD else 0, 3):
+        for row in range(3 * self.first, len(self.spans), 3):
             start, stop = self.spans[row + 1], self.spans[row + 2]
             if self.spans[row] != codec or not 0 <= start < stop <= len(self.data):
                 break
-            is_joinable: cython.bint = self._is_usual_lz4(start, stop) if is_lz4 else self._is_usual_zstd(start, stop)
-            if not is_joinable or stop - start > min(max_bytes - self.stored_bytes, _MAX_JOINED_PAYLOAD_BYTES):
+            if not header_bytes + end_bytes < stop - start <= min(max_bytes - to, _MAX_JOINED_PAYLOAD_BYTES):
                 break
-            pieces.append(self._copy(start + 7, stop - 4) if is_lz4 else self._copy(start, stop))
-            self.stored_bytes += stop - start
-        if len(pieces) < 2:
+            # Copying first brings the payload into the CPU cache much faster than the jumps of the check would.
+            after: cython.Py_ssize_t = _copy_into(out, to, self.data, start + header_bytes, stop - end_bytes)
+            if not (self._is_usual_lz4(start, stop) if is_lz4 else self._is_usual_zstd(start, stop)):
+                break
+            to = _copy_into(out, after, separator, 0, len(separator))
+            count, self.stored_bytes = count + 1, self.stored_bytes + stop - start
+        if count < 2:
             return None
-        plain = _contexts.joined = _contexts.joined or bytearray(_JOINED_LIMIT_BYTES)
+        if is_lz4:
+            joined[:header_bytes], joined[to : to + end_bytes] = _LZ4_HEADER, bytes(end_bytes)
+        library = cramjam.lz4 if is_lz4 else cramjam.zstd
+        plain = _contexts.plain = _contexts.plain or bytearray(_JOINED_LIMIT_BYTES)
         try:
-            if is_lz4:
-                joined = _LZ4_HEADER + _LZ4_SEPARATOR.join([*pieces, bytes(4)])
-                size_bytes = cramjam.lz4.decompress_into(joined, plain)
-            else:
-                size_bytes = cramjam.zstd.decompress_into(_ZSTD_SEPARATOR.join([*pieces, b""]), plain)
+            size_bytes = library.decompress_into(memoryview(joined)[: to + end_bytes], plain)
         except _LIBRARY_ERRORS:
             return None
         self.bounds = _split_at_separators(plain, size_bytes)
-        return plain if len(self.bounds) == 2 * len(pieces) else None
+        return plain if len(self.bounds) == 2 * count else None
 
     @cython.cfunc
     @cython.inline
@@ -220,7 +232,7 @@ class _Group:
     @cython.exceptval(-1)
     def _is_usual_lz4(self, start: cython.Py_ssize_t, stop: cython.Py_ssize_t) -> cython.bint:
         """Whether the range is exactly one frame with the usual header, whose blocks cannot refer to other data."""
-        if stop - start < 11 or self._copy(start, start + 7) != _LZ4_HEADER:
+        if self._copy(start, start + 7) != _LZ4_HEADER:
             return False
         at: cython.Py_ssize_t = start + 7
         while at < stop - 4 and (block_bytes := _read_little_endian(self.data, at, 4) & 0x7FFF_FFFF):
@@ -234,6 +246,26 @@ class _Group:
         if _find_zstd_frame_end(self.data, start, stop) != stop or self.data[start] != _ZSTD_MAGIC & 0xFF:
             return False
         return self.data[start + 4] & _ZSTD_SINGLE_SEGMENT != 0 or 9 << 3 <= self.data[start + 5] <= 17 << 3
+
+
+@cython.cfunc
+@cython.inline
+@cython.exceptval(-1)
+def _copy_into(
+    out: cython.uchar[::1],
+    to: cython.Py_ssize_t,
+    data: cython.const_uchar[::1],
+    start: cython.Py_ssize_t,
+    stop: cython.Py_ssize_t,
+) -> cython.Py_ssize_t:
+    """Copy a range that is not empty, and return the position after the copy."""
+    if not start < stop <= len(data) or to + stop - start > len(out):
+        raise IndexError("the range is outside a buffer")
+    if cython.compiled:
+        memcpy(cython.address(out[to]), cython.address(data[start]), stop - start)
+    else:
+        out[to : to + stop - start] = data[start:stop]
+    return to + stop - start
 
 
 @cython.cfunc

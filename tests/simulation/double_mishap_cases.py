@@ -1,5 +1,6 @@
 """Scripted runs of own mode in which a second mishap could hide the first."""
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
@@ -9,6 +10,7 @@ from simulation.kernel import Violation, kernel
 from simulation.own_scenario import Scenario, Transaction, list_quarantined
 from simulation.snapshots import Snapshot, remove
 from simulation.wal.setup import INTERVAL, without_wal
+from tierd.broker.partitions import log_startup
 from tierd.broker.transactions.markers import MarkerWriter
 from tierd.protocol.codes import ErrorCode
 
@@ -264,6 +266,48 @@ def rolled_back_host_is_rolled_back_again_without_the_bucket(case):
     assert node.wait_until_ready(), node.daemon.err
     assert list_quarantined(node)
     case.checker.check_snapshot()
+
+
+def _crash_before_a_diverged_log_is_discarded(case):
+    """Both histories have the same leader epoch, and the start that finds them has already written its claim."""
+    node = case.node
+    node.stop()
+    case.snapshot = Snapshot(node.data.parent)
+    case.start()
+    case.produce(node, _PLACE)
+    assert node.copy()[0] == 0
+    _roll_back_without_the_bucket(case)
+    case.start()
+    for _ in range(4):
+        case.produce(node, _PLACE)
+
+    async def crash(*_, **__):
+        kernel.call_later(1e-4, node.crash)
+        await asyncio.sleep(1)
+
+    with patch.object(log_startup, "_query_bucket", crash):
+        case.bucket.unreachable.clear()
+        node.daemon.wait()
+
+
+def diverged_log_is_discarded_after_a_crash(case):
+    _crash_before_a_diverged_log_is_discarded(case)
+    case.start()
+    assert list_quarantined(case.node)
+    case.produce(case.node, _PLACE)
+    case.node.stop()
+    quarantined = list_quarantined(case.node)
+    case.start()
+    assert list_quarantined(case.node) == quarantined
+    case.node.copy()
+    case.checker.check_snapshot()
+
+
+def diverged_log_takes_no_writes_without_the_bucket(case):
+    _crash_before_a_diverged_log_is_discarded(case)
+    case.bucket.unreachable.add(case.node.name)
+    _require_no_writes_until_the_bucket_returns(case, _PLACE)
+    assert list_quarantined(case.node)
 
 
 def known_rollback_takes_no_writes_without_the_bucket(case):

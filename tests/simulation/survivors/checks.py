@@ -46,7 +46,9 @@ class OutcomeCheck:
             return True
         if self._workload.waits_for_bucket and transaction.outcome is Outcome.COMMITTED:
             return False
-        if transaction.commit_ms > self._scenario.mishaps.last_loss_ms and entry.damaged_by != "its quarantine":
+        # An outdated host that had one of its records also had its commit, so both are discarded together.
+        is_discarded = any(one.damaged_by == "its quarantine" for one in transaction.entries)
+        if transaction.commit_ms > self._scenario.mishaps.last_loss_ms and not is_discarded:
             return False
         if self._is_named("transaction outcome", entry.topic, entry.partition, entry.offset, None):
             return True

@@ -1,7 +1,8 @@
 """Detects local logs that have different records than the bucket at the same offsets.
 
 This happens when a copy or backup of a data directory accepts writes while the bucket is unreachable. The evidence is
-the leader epochs on both sides, and the first appends of runs that never obtained their claim.
+the leader epochs on both sides, and the first appends of runs that never obtained their claim. A claim ends the
+latter evidence before the broker has discarded the logs, so the catalog also keeps the discards that are due.
 """
 
 import json
@@ -9,6 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
+from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
@@ -42,6 +44,7 @@ _UNCLAIMED = "unclaimed"
 _UNCLAIMED_RUNS = "unclaimed_runs"
 _CLAIMED_EPOCH = "claimed_epoch"
 """The catalog key of the last run that ended before it learned that its claim was written."""
+_DISCARDS = "discards"
 _MAX_RUNS = 8
 _Rows = list[tuple[str, int, int]]
 
@@ -49,6 +52,7 @@ _Rows = list[tuple[str, int, int]]
 def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
     """Return the first divergent offset of each partition that diverges below the end of its uploaded data."""
     unclaimed = unclaimed_first_appends(catalog)
+    discards = _load_discards(catalog)
     found = {}
     for view in views:
         row = catalog.partition(view.id)
@@ -58,6 +62,8 @@ def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[Part
         starts = [first_divergent_offset(local_epochs(view), catalog.in_range(view.id, view.local_start, stop), stop)]
         if (first := unclaimed.get(view.id)) is not None and first < stop:
             starts.append(first)
+        if view.id in discards and discards[view.id].is_due(view):
+            starts.append(discards[view.id].start)
         known = [start for start in starts if start is not None]
         if known:
             found[view.id] = max(min(known), view.local_start)
@@ -171,6 +177,39 @@ def _find_lowest(runs: Iterable[tuple[str, _Rows]]) -> _Rows:
         for topic_id, number, first in rows:
             lowest[topic_id, number] = min(first, lowest.get((topic_id, number), first))
     return sorted((topic_id, number, first) for (topic_id, number), first in lowest.items())
+
+
+class _Discard(NamedTuple):
+    """A run of *epoch* has found that a log diverges at *start*, and must continue at *stop*."""
+
+    start: int
+    stop: int
+    epoch: int
+
+    def is_due(self, view: PartitionView) -> bool:
+        return view.leader_epoch < self.epoch and view.local_start < self.stop and self.start < view.log_end
+
+
+def record_discards(catalog: Catalog, views: Sequence[PartitionView], repairs: Iterable[Repair], epoch: int) -> None:
+    """Add the discards among *repairs*, and forget those that are done. Call it before the claim is written."""
+    saved = _load_discards(catalog)
+    done = {view.id for view in views if view.id in saved and not saved[view.id].is_due(view)}
+    discards = {part: discard for part, discard in saved.items() if part not in done}
+    for repair in select_repairs(repairs, RepairKind.DISCARD_LOG):
+        discards[repair.part] = _Discard(repair.start, repair.stop, epoch)
+    if discards != saved:
+        catalog.put(_DISCARDS, json.dumps({str(part): discard for part, discard in discards.items()}))
+
+
+def list_due_discards(catalog: Catalog, views: Iterable[PartitionView]) -> set[PartitionId]:
+    """Return the diverged logs that an interrupted start has not discarded."""
+    discards = _load_discards(catalog)
+    return {view.id for view in views if view.id in discards and discards[view.id].is_due(view)}
+
+
+def _load_discards(catalog: Catalog) -> dict[PartitionId, _Discard]:
+    saved = json.loads(catalog.get(_DISCARDS) or "{}")
+    return {PartitionId.parse(part): _Discard(*fields) for part, fields in saved.items()}
 
 
 # --- Detects local logs that have ended a transaction at an offset that another owner has recorded as lost. Blocking.

@@ -24,7 +24,7 @@ from tierd.reader.catalog.catalog import HELD_EPOCH, OTHER_OWNER, Catalog
 from tierd.remote.format.claims import OwnerClaim, TopicStart, next_epoch
 from tierd.tiering.interface.options import OpenRequest, Role
 from tierd.tiering.interface.repairs import Repair, RepairKind, select_repairs
-from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
+from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed, list_due_discards, record_discards
 from tierd.tiering.startup.witnesses import NEVER
 
 _LAST_EPOCH_KEY = "last_epoch"
@@ -74,6 +74,7 @@ def new_run(
         topics=_choose_first_appends(catalog, request, repairs),
         waiting=waiting,
     )
+    record_discards(catalog, request.views, repairs, epoch)
     save_run(catalog, run)
     return run
 
@@ -142,13 +143,15 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
     """Return the tiered partitions for which the bucket may be ahead, so that offsets would be assigned twice.
 
     That applies to all of them if the logs are inherited, as from an old snapshot. Otherwise, it applies to those that
-    the catalog lacks, whose log replaces a lost one, or that were still waiting when the previous run ended.
+    the catalog lacks, whose log replaces a lost one or awaits its discard, or that were still waiting when the previous
+    run ended.
     """
     tiered = [view for view in request.views if view.settings.remote_storage_enable]
     if request.host.has_inherited_logs:
         return [view.id for view in tiered]
     previous = _load_last_run(catalog)
     still_waiting = set() if previous is None or previous.held else set(previous.waiting)
+    still_waiting |= list_due_discards(catalog, tiered)
     return [
         view.id
         for view in tiered

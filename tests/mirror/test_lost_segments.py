@@ -47,3 +47,26 @@ def test_lost_segment_is_fetched_again(tmp_path, is_running, base, source_start,
         mirror.advance()
     mirror.stop_fetcher()
     mirror.stop()
+
+
+def test_lost_end_of_the_log_is_not_unverified_after_a_clean_election(tmp_path):
+    source = FakeSource()
+    (log,) = source.create("t")
+    mirror = RunningMirror(tmp_path, source)
+    for offset in range(10):
+        log.produce(ALL[offset])
+        if offset % 5 == 4:
+            mirror.advance(2)
+            mirror.log("t").roll()
+    folder = mirror.log("t").directory
+    mirror.stop_fetcher()
+    mirror.stop()
+    for path in folder.glob(f"{5:020d}.*"):
+        path.unlink()
+    log.elect(log.leader)
+    source.checks_epochs = False
+    mirror = RunningMirror(tmp_path, source)
+    mirror.advance(20)
+    assert (mirror.values(), mirror.archive.unverified) == ({offset: ALL[offset] for offset in range(10)}, [])
+    mirror.stop_fetcher()
+    mirror.stop()

@@ -69,16 +69,13 @@ any later record is appended. A stop deletes nothing and lasts across restarts, 
 
 The modules
 -----------
-    compared_logs.py      reads single batches from the leader and from the stored log
-    compared_logs.py     sends the requests to the leader
-    batch_comparison.py   collects evidence 1, using the next two
-    batch_comparison.py         compares two batch headers, and chooses the offsets to read
-    compared_logs.py       compares two batches by their records, for servers that rewrite batches
+    compared_logs.py      queries the leader, reads single batches from both logs, and compares them by their records
+    batch_comparison.py   collects evidence 1: chooses the offsets to read, and compares the batch headers
     resume_check.py       calls this check, records unverified ranges, and runs the other checks before a fetch
-    partition.py   one of those: whether compaction may have removed a tombstone before it was fetched
-    partition.py   another: whether a truncation may have discarded the records that compaction has kept
+    partition.py          two of those: whether compaction may have removed a tombstone before it was fetched, and
+                          whether a truncation may have discarded the records that compaction has kept
     partition_task.py     retries, stops or fetches
-    broker_fetcher.py            handles a fetched batch that begins below the stored end
+    broker_fetcher.py     handles a fetched batch that begins below the stored end
 """
 
 from dataclasses import dataclass

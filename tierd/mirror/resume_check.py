@@ -140,11 +140,13 @@ class ResumeCheck:
             await self._choose_first_offset()
         self._require_appendable()
 
-        position = await self._check_continuity()
+        position = await self.continuity.find_position()
         has_rewound = await self.logs.refetch(partition.local, partition.log_start or 0)
         if has_rewound:
             partition.note_rewind()
-            position = await self._check_continuity()
+            position = await self.continuity.find_position()  # the first result concerned a longer log
+        if self.continuity.unverified is not None:
+            await self._record(*self.continuity.unverified, UnverifiedReason.CONTINUITY)
 
         await self._check_unknown_transactions()
         await self._check_compaction(position.offset, pause, started_ms)
@@ -179,13 +181,6 @@ class ResumeCheck:
             raise DiskFull("the local disk is full (tierd.disk.reserve.bytes); fetching resumes when space is free")
         if not self.logs.can_append(self.partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
-
-    async def _check_continuity(self) -> FetchPosition:
-        position = await self.continuity.find_position()
-        if self.continuity.unverified is not None:
-            start, stop = self.continuity.unverified
-            await self._record(start, stop, UnverifiedReason.CONTINUITY)
-        return position
 
     async def _check_unknown_transactions(self) -> None:
         partition = self.partition

@@ -64,7 +64,6 @@ def test_lost_end_of_the_log_is_not_unverified_after_a_clean_election(tmp_path):
     for path in folder.glob(f"{5:020d}.*"):
         path.unlink()
     log.elect(log.leader)
-    source.checks_epochs = False
     mirror = RunningMirror(tmp_path, source)
     mirror.advance(20)
     assert (mirror.values(), mirror.archive.unverified) == ({offset: ALL[offset] for offset in range(10)}, [])

@@ -16,8 +16,8 @@ from tierd.tiering.interface.command_results import CommandOutcome
 
 @pytest.fixture
 def unshared(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every partition too large to share a listing."""
-    monkeypatch.setattr(folders, "PAGE_SEGMENTS", 1)
+    """Make every partition fill a page, so that none shares a listing."""
+    monkeypatch.setattr(folders, "PAGE_SEGMENTS", 5)
 
 
 def with_local_segments(harness: TiererHarness) -> list[int]:

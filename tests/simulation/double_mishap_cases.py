@@ -283,7 +283,7 @@ def _crash_before_a_diverged_log_is_discarded(case):
 
     async def crash(*_, **__):
         kernel.call_later(1e-4, node.crash)
-        await asyncio.sleep(1)
+        await asyncio.Event().wait()
 
     with patch.object(log_startup, "_query_bucket", crash):
         case.bucket.unreachable.clear()

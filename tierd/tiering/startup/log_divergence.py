@@ -45,14 +45,15 @@ _UNCLAIMED_RUNS = "unclaimed_runs"
 _CLAIMED_EPOCH = "claimed_epoch"
 """The catalog key of the last run that ended before it learned that its claim was written."""
 _DISCARDS = "discards"
+"""The catalog key of the diverged logs that a start has found, until a later one sees them discarded."""
 _MAX_RUNS = 8
 _Rows = list[tuple[str, int, int]]
 
 
-def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
+def find_diverged(catalog: Catalog, views: Sequence[PartitionView]) -> dict[PartitionId, int]:
     """Return the first divergent offset of each partition that diverges below the end of its uploaded data."""
     unclaimed = unclaimed_first_appends(catalog)
-    discards = _load_discards(catalog)
+    discards = find_due_discards(catalog, views)
     found = {}
     for view in views:
         row = catalog.partition(view.id)
@@ -62,8 +63,7 @@ def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[Part
         starts = [first_divergent_offset(local_epochs(view), catalog.in_range(view.id, view.local_start, stop), stop)]
         if (first := unclaimed.get(view.id)) is not None and first < stop:
             starts.append(first)
-        if view.id in discards and discards[view.id].is_due(view):
-            starts.append(discards[view.id].start)
+        starts.append(discards.get(view.id))
         known = [start for start in starts if start is not None]
         if known:
             found[view.id] = max(min(known), view.local_start)
@@ -201,10 +201,10 @@ def record_discards(catalog: Catalog, views: Sequence[PartitionView], repairs: I
         catalog.put(_DISCARDS, json.dumps({str(part): discard for part, discard in discards.items()}))
 
 
-def list_due_discards(catalog: Catalog, views: Iterable[PartitionView]) -> set[PartitionId]:
-    """Return the diverged logs that an interrupted start has not discarded."""
-    discards = _load_discards(catalog)
-    return {view.id for view in views if view.id in discards and discards[view.id].is_due(view)}
+def find_due_discards(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
+    """Return the first divergent offset of each log that an interrupted start has not discarded."""
+    saved = _load_discards(catalog)
+    return {view.id: saved[view.id].start for view in views if view.id in saved and saved[view.id].is_due(view)}
 
 
 def _load_discards(catalog: Catalog) -> dict[PartitionId, _Discard]:

@@ -24,7 +24,7 @@ from tierd.reader.catalog.catalog import HELD_EPOCH, OTHER_OWNER, Catalog
 from tierd.remote.format.claims import OwnerClaim, TopicStart, next_epoch
 from tierd.tiering.interface.options import OpenRequest, Role
 from tierd.tiering.interface.repairs import Repair, RepairKind, select_repairs
-from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed, list_due_discards, record_discards
+from tierd.tiering.startup.log_divergence import add_unclaimed, find_due_discards, forget_unclaimed, record_discards
 from tierd.tiering.startup.witnesses import NEVER
 
 _LAST_EPOCH_KEY = "last_epoch"
@@ -151,7 +151,7 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
         return [view.id for view in tiered]
     previous = _load_last_run(catalog)
     still_waiting = set() if previous is None or previous.held else set(previous.waiting)
-    still_waiting |= list_due_discards(catalog, tiered)
+    still_waiting.update(find_due_discards(catalog, tiered))
     return [
         view.id
         for view in tiered

@@ -103,7 +103,13 @@ def test_age_takes_every_spelling_of_a_duration(text):
     assert parse_time_ms(text, 10**12) == 10**12 - 5_400_000
 
 
-@given(st.integers(21 * 10**10, 10**13 - 1))  # lower numbers can look like YYYYMMDDhhmm, and are then refused
+@given(st.integers(19 * 10**10, 21 * 10**10 - 1))
+def test_epoch_milliseconds_that_begin_like_a_year_are_refused(time_ms):
+    with pytest.raises(ValueError, match="expected a time with its zone"):
+        parse_time_ms(str(time_ms))
+
+
+@given(st.integers(10**11, 19 * 10**10 - 1) | st.integers(21 * 10**10, 10**13 - 1))
 def test_printed_times_parse_back(time_ms):
     time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=time_ms)
     assert parse_time_ms(str(time_ms)) == parse_time_ms(time.isoformat(timespec="milliseconds")) == time_ms

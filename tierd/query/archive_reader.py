@@ -95,13 +95,14 @@ class ArchiveReader:
         self.wal: Final = wal
         self._expected_ids: frozenset[Uuid] = frozenset()
         self._view: _View | None = None
+        self._logged_starts: Mapping[PartitionId, int] | None = None
         self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
 
     def forget_scan(self) -> None:
         """Make the next call scan the bucket again. Planned reads are not affected."""
-        self._contents = self._view = None
+        self._contents = self._view = self._logged_starts = None
 
     def expect_reads(self, topics: Iterable[ArchivedTopic]) -> None:
         """Announce reads of several topics with one selection, so that they share one download of the WAL."""
@@ -196,7 +197,7 @@ class ArchiveReader:
         needing = _list_needing_wal(contents, topic, logs, selection, reached) if self.wal is not None else set()
         if needing and is_sequential and self._reaches_limit(logs[0], selection):
             needing.clear()
-        if self.wal is not None and needing:
+        if self.wal is not None and (needing or self._starts_at_expired_offsets(self.wal, topic, logs, selection)):
             until_ms = None if any(may_need_markers(log, selection) for log in logs) else selection.until_ms
             view = self._open_view(self.wal, topic, selection.partitions, until_ms)
             if view.reader is not None:
@@ -222,6 +223,18 @@ class ArchiveReader:
         from tierd.query.latest.reader import LatestReader
 
         return LatestReader(*arguments, decoder=decoder, epochs=epochs, bounds=bounds, skipped=skipped)
+
+    def _starts_at_expired_offsets(
+        self, wal: WalSource, topic: ArchivedTopic, logs: Sequence[PartitionLog], selection: Selection
+    ) -> bool:
+        """Return whether the read would include offsets that only the WAL shows as expired."""
+        if self._logged_starts is None:
+            self._logged_starts = wal.read_log_starts()
+        return any(
+            max(log.log_start, selection.from_offset or 0)
+            < self._logged_starts.get(PartitionId(topic.topic_id, log.partition), 0)
+            for log in logs
+        )
 
     def _reaches_limit(self, first: PartitionLog, selection: Selection) -> bool:
         """Return whether the segments of the *first* partition reach a small limit, by reading them."""

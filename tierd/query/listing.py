@@ -4,7 +4,7 @@ import json
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, fields, replace
 from itertools import groupby, islice
 from pathlib import Path
@@ -27,6 +27,7 @@ from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.deleted_records import Deadline, DeletedRange
 from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.reader.versions.later_changes import describe_purged_wal_end
+from tierd.reader.wal.tail import has_wal_keys
 from tierd.reader.wal.view_scope import UNREADABLE_WAL, ViewScope, open_scoped_view
 from tierd.remote.errors import AccessRefused
 from tierd.remote.features.versioning import as_version_reader
@@ -371,6 +372,15 @@ class WalSource:
             unknown_end=unknown_end,
             warnings=list(filter(None, warnings)),
         )
+
+    def read_log_starts(self) -> Mapping[PartitionId, int]:
+        """Return those of the WAL, or none if it is missing or unreadable. Raises RemoteUnavailable."""
+        with suppress(*UNREADABLE_WAL):
+            if has_wal_keys(self._bucket):
+                from tierd.reader.wal.plan import read_log_starts  # slow to import
+
+                return read_log_starts(self._bucket)
+        return {}
 
     def close(self) -> None:
         for finalizer in self._finalizers:

@@ -203,9 +203,31 @@ def test_export_continues_when_wal_records_become_segments(mixed, wal, run, tmp_
 
 
 @pytest.mark.parametrize("words", [("--partition", "0", "--to-offset", "1"), ("--limit", "1")])
-def test_read_of_older_offsets_downloads_none_of_the_wal(mixed, run, wal_reads, words):
+def test_read_of_older_offsets_downloads_only_the_newest_state(mixed, run, wal_reads, words):
     assert cat(run, *words) == ["0v0"]
-    assert not wal_reads
+    assert wal_reads == mixed[-1:]
+
+
+@pytest.fixture
+def expired(wal):
+    """Only the WAL shows that the first of two segments has expired. Return the stem of its objects."""
+    wal.fill()
+    (stem,) = wal.roll(wal.logs[0])
+    wal.fill()
+    wal.roll(wal.logs[0])
+    wal.logs[0].log_start = 1
+    wal.fill()
+    return stem
+
+
+@pytest.mark.parametrize("words", [("--partition", "0", "--to-offset", "2"), ("--limit", "1")])
+def test_read_of_older_offsets_omits_what_only_the_wal_shows_as_expired(expired, run, words):
+    assert cat(run, *words) == ["0v1"]
+
+
+def test_verify_ignores_the_loss_of_what_only_the_wal_shows_as_expired(expired, wal, run):
+    wal.bucket.store.delete([f"{expired}.log"])
+    assert run("verify").code == 0
 
 
 def test_read_of_an_older_time_needs_the_wal_only_for_late_records(wal, run, wal_reads):
@@ -221,7 +243,7 @@ def test_read_of_an_older_time_needs_the_wal_only_for_late_records(wal, run, wal
     wal.write_object()
     words = "--partition", "0", "--until", str(T0_MS + 1)
     wal_reads.clear()
-    assert (cat(run, *words, "--max-lateness", "1s"), wal_reads) == (["0v0"], [])
+    assert (cat(run, *words, "--max-lateness", "1s"), len(wal_reads)) == (["0v0"], 1)  # the newest state
     assert cat(run, *words) == ["0v0", "0late"]
 
 
@@ -300,7 +322,7 @@ def test_export_of_several_topics_downloads_the_wal_once(mixed, wal, run, wal_re
     last = wal.write_object()
     done = run("export", "--all", "--format", "jsonl", "--to", tmp_path / "out", "--json")
     assert (done.code, json.loads(done.out)["records"]) == (0, 9)
-    assert sorted(wal_reads) == [*mixed, last, last]
+    assert sorted(wal_reads) == [*mixed, last, last, last]
 
 
 @pytest.mark.parametrize(("words", "step"), [(("cat", "t"), "convert_wal"), (("ls", "t"), "outline_wal")])

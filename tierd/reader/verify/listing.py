@@ -42,7 +42,7 @@ from tierd.remote.format.commit_history import INEXACT_OFFSETS, find_latest_poin
 from tierd.remote.format.documents import retry_if_corrupt
 from tierd.remote.format.group_offsets import parse_groups, parse_kafka_groups
 from tierd.remote.format.head_pages import MAX_PAGE_ENTRIES, HeadEntry
-from tierd.remote.format.heads import Head, load_head_as, read_page
+from tierd.remote.format.heads import Head, load_head_as, read_page, with_fitted_expiry
 from tierd.remote.format.kafka_snapshots import (
     KafkaTopicFile,
     KafkaTopicSettings,
@@ -269,11 +269,12 @@ def read_partition(
     claims: Sequence[OwnerClaim],
     prelisted: Sequence[ObjectInfo] | None = None,
     max_running: int | None = None,
+    logged_start: int = 0,
 ) -> Iterator[PartitionToVerify]:
     """Read a partition's head, its listing, and the manifests that the head lacks, and yield at least one window.
 
-    *prelisted* is older than the head, so it is used only if it has all objects of the head's segments. Raises
-    RemoteUnavailable.
+    *prelisted* is older than the head, so it is used only if it has all objects of the head's segments.
+    *logged_start* is the log start offset in the write-ahead log. Raises RemoteUnavailable.
     """
     keys, folder, runs = bucket.keys, key.folder(bucket.keys), list_run_starts(claims, key.part)
     stored, problem = None, None
@@ -284,6 +285,8 @@ def read_partition(
     except CorruptFile as error:
         problem = str(error)
     head, entries = (None, ()) if stored is None else (limit_to_own_run(stored[0], runs), stored[1])
+    if head is not None and head.log_start < logged_start:
+        head = with_fitted_expiry(replace(head, log_start=logged_start))
     objects: Iterable[ObjectInfo]
     if prelisted is not None and head is not None and _has_all_objects(group_segments(keys, prelisted), entries):
         objects = prelisted

@@ -6,8 +6,10 @@ Results are recorded in the order of partitions and offsets, so a single cursor 
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
+from functools import cached_property
 from itertools import islice
 
 from tierd.base.clock import Clock
@@ -48,6 +50,8 @@ from tierd.reader.verify.partition_check import PartitionCheck, SegmentToVerify,
 from tierd.reader.verify.segment_check import check_count, check_segment, estimate_cost
 from tierd.reader.verify.transaction_check import TransactionCheck
 from tierd.reader.verify.wal_check import WalCheck, WalFindings, add_wal_ranges
+from tierd.reader.wal.plan import read_log_starts
+from tierd.reader.wal.view_scope import UNREADABLE_WAL
 from tierd.remote.format.notices import UnverifiedRange
 from tierd.remote.format.topic_files import TopicFile
 from tierd.remote.object_keys import Keys
@@ -375,13 +379,21 @@ class Verifier:
         """Read and check the partition's metadata. Any thread may call this."""
         listing, committed = self._listing, self._local.committed.get(key)
         prelisted = None if again else listing.prelisted.get(key)
-        windows = read_partition(self._bucket, key, listing.claims, prelisted, self._threads)
+        logged_start = self._logged_starts.get(key.part, 0) if again else 0
+        windows = read_partition(self._bucket, key, listing.claims, prelisted, self._threads, logged_start)
         check = check_partition(self._bucket.keys, windows, committed, listing.reported_ends.get(key.part))
         findings = [*check.findings, *self._local.check_log_start(key, check.head)]
         if key in listing.vanished and committed is None and check.head is None and not check.has_segments:
             findings.append(_report_vanished(self._listing.vanished[key]))
         findings += _mark_unverified(self._unverified.get(key.part, ()), check)
         return replace(check, findings=tuple(findings))
+
+    @cached_property
+    def _logged_starts(self) -> Mapping[PartitionId, int]:
+        """The log start offsets in the write-ahead log, which are read at the first failure."""
+        with suppress(*UNREADABLE_WAL):  # the check of the WAL reports it
+            return read_log_starts(self._bucket, self._listing.claims) if self._listing.has_wal else {}
+        return {}
 
     def _check_segment(
         self, segment: SegmentToVerify, evidence: LossEvidence, transactions: TransactionCheck | None

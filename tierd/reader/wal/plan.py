@@ -163,6 +163,17 @@ def read_plan(
     return build_plan(check_for_late_commits(bucket, tail, claims, list_since), claims, stored)
 
 
+def read_log_starts(bucket: Bucket, claims: Sequence[OwnerClaim] | None = None) -> dict[PartitionId, int]:
+    """Return the log start offsets in the WAL. After an expiry, they are ahead of the heads until those are written.
+
+    Blocking; downloads no batches. Raise like `read_plan`.
+    """
+    claims = _read_claims(bucket) if claims is None else claims
+    tail = read_wal_tail(bucket, claims)
+    plan = build_plan(tail, claims, dict.fromkeys(tail.state, StoredLog()))
+    return {part: item.log_start for part, item in plan.partitions.items()}
+
+
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:
     """Plan the partitions that are in both *stored* and the state. No I/O."""
     later = LaterRuns(claims, tail.state_position.epoch)

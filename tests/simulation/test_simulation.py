@@ -119,7 +119,7 @@ def test_more_scripted_cases():
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_fixed_seeds_pass_and_repeat_their_runs():
-    results = simulate("own:3-4", "own:6", "own:8", "watch:3", "mirror:2", "recovery:1-4")
+    results = simulate("own:3-4", "own:6", "own:8", "watch:3", "mirror:1-2", "recovery:1-4")
     assert_passed(results)
     assert OPERATIONS - {operation for result in results for operation in result["counts"]} == set()
     assert min(result["requests"] for result in results) > 100

@@ -3,6 +3,7 @@
 Otherwise an early upload would be noticed only if an election then happened to discard its records.
 """
 
+from simulation.kafka.cluster import Removal
 from simulation.kernel import kernel
 from tierd.tiering.upload.segment_uploader import SegmentUploader
 
@@ -29,7 +30,8 @@ def _check(cluster, part, segment):
     for item in partition.written:
         if segment.base <= item.record.offset < segment.next_base and partition.is_current(item):
             is_open = item.transaction is not None and item.transaction.is_committed is None
-            # Kafka raises its last stable offset past what it removes. The pin is then the only copy.
-            if (is_open or not item.is_acknowledged) and not item.removed_by:
+            # Kafka raises its last stable offset to its log start offset. The pin is then the only copy.
+            is_expired = Removal.RETENTION in item.removed_by
+            if (is_open and not is_expired) or not (item.is_acknowledged or item.removed_by):
                 state = "is in an open transaction" if is_open else "is not replicated"
                 kernel.fail(f"2: offset {item.record.offset} of {partition} is uploaded, although it {state}")

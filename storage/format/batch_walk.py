@@ -46,6 +46,7 @@ _GIL_BYTES = cython.declare(cython.int, 2 * 1024 * 1024)
 _COMMIT_RECORD = bytes([32, 0, 0, 0, 8, 0, 0, 0, 1, 12, 0, 0])
 """A commit marker's record up to its coordinator epoch."""
 _MARKER_BYTES = cython.declare(cython.int, 78)
+_NO_NUMBERS = array("q")
 
 
 @cython.final
@@ -369,7 +370,7 @@ def summarize_batches(
     With *max_work*, the run also ends before a batch whose smallest timestamp is missing or too costly to find.
     """
     batch: _Cursor = _Cursor(buffer, floor, ceiling)
-    scan: _TimestampScan = _TimestampScan(buffer, max_work or 0)
+    scan: _TimestampScan = _TimestampScan(max_work or 0)
     batches: cython.longlong = 0
     records: cython.longlong = 0
     attributes: cython.int = 0
@@ -396,21 +397,22 @@ def summarize_batches(
 class _TimestampScan:
     """The usual cases of `SmallestTimestampScan.add_batch`."""
 
-    records: Any
     max_work: cython.longlong
     work: cython.longlong
     smallest_ms: cython.longlong
     spans: cython.const_longlong[::1]
-    """Compressed payloads from the current one on, for `decompress_group`."""
+    """The payloads that are read ahead, for `decompress_group`. The current batch has number `row`."""
+    counts: cython.const_longlong[::1]
     row: cython.Py_ssize_t
-    plain: Any
-    """A cursor over the last group, which has the payloads from number `first_row` on at `bounds`."""
     bounds: cython.const_longlong[::1]
+    """This and the next describe the last group of payloads, which begins with number `first_row`."""
+    deltas: cython.const_longlong[::1]
     first_row: cython.Py_ssize_t
 
-    def __init__(self, buffer: memoryview, max_work: int) -> None:
-        self.plain, self.row, self.first_row = None, 0, 0
-        self.records, self.max_work, self.work, self.smallest_ms = RecordCursor(buffer), max_work, 0, -1
+    def __init__(self, max_work: int) -> None:
+        self.max_work, self.work, self.smallest_ms = max_work, 0, -1
+        self.counts = self.deltas = _NO_NUMBERS
+        self.row = self.first_row = 0
 
     @cython.cfunc
     @cython.inline
@@ -433,55 +435,58 @@ class _TimestampScan:
         work: cython.longlong = _RECORD_WORK * batch.count
         if not 0 < work <= self.max_work - self.work:
             return -2
-        start: cython.Py_ssize_t = batch.at + _HEADER_BYTES
-        stop: cython.Py_ssize_t = batch.at + batch.size_bytes
-        records: Any = self.records
-        if batch.has(_CODEC_MASK):
-            if not self._decompress(batch):
-                return -2
-            bound: cython.Py_ssize_t = 2 * (self.row - self.first_row)
-            records, start, stop = self.plain, self.bounds[bound], self.bounds[bound + 1]
-            self.row += 1
-            work += _COMPRESSED_BATCH_WORK + stop - start
-        at: cython.Py_ssize_t
-        delta: cython.longlong
-        try:
-            at, left, delta = records.scan_timestamps(start, stop, batch.count)
-        except ValueError:
+        if self.row - self.first_row == len(self.deltas) and not self._scan_group(batch):
             return -2
+        number: cython.Py_ssize_t = self.row - self.first_row
+        self.row += 1
+        if batch.has(_CODEC_MASK):
+            work += _COMPRESSED_BATCH_WORK + self.bounds[2 * number + 1] - self.bounds[2 * number]
+        delta: cython.longlong = self.deltas[number]
         base_ms: cython.longlong = batch.base_timestamp_ms
         is_in_range: cython.bint = -base_ms <= delta <= _MAX - base_ms if base_ms >= 0 else delta > ~base_ms
-        if left or at != stop or work > self.max_work - self.work or not is_in_range:
+        if work > self.max_work - self.work or not is_in_range:
             return -2
         self.work += work
         return base_ms + delta
 
     @cython.cfunc
     @cython.exceptval(-1)
-    def _decompress(self, batch: _Cursor) -> cython.bint:
-        """Make sure that `plain` has the payload of *batch*. Return False if that fails."""
-        if self.plain is None or 3 * self.row == len(self.spans):
-            self.spans, self.row = _list_payloads(batch), 0
-        elif 2 * (self.row - self.first_row) < len(self.bounds):
-            return True
-        plain, self.bounds = decompress_group(batch.buffer, self.spans, self.row)
-        self.plain, self.first_row = RecordCursor(plain), self.row
-        return len(self.bounds) > 0
+    def _scan_group(self, batch: _Cursor) -> cython.bint:
+        """Scan *batch* and some that follow, because a call for each would cost more than a small one."""
+        if self.row == len(self.counts):
+            self._read_ahead(batch)
+        plain: Any = batch.buffer
+        if batch.has(_CODEC_MASK):
+            plain, self.bounds = decompress_group(plain, self.spans, self.row)
+        else:
+            bounds: _Int64s = _Int64s()
+            at: cython.Py_ssize_t = 3 * self.row
+            while at < len(self.spans) and not self.spans[at]:
+                bounds.append(self.spans[at + 1])
+                bounds.append(self.spans[at + 2])
+                at += 3
+            self.bounds = memoryview(bounds.finish()).cast("q")
+        self.deltas, self.first_row = RecordCursor(plain).scan_batches(self.bounds, self.counts[self.row :]), self.row
+        return len(self.deltas) > 0
 
-
-@cython.cfunc
-def _list_payloads(batch: _Cursor) -> Any:
-    """Return the spans of some compressed payloads that a timestamp scan needs, starting with that of *batch*."""
-    ahead: _Cursor = _Cursor(batch.buffer, batch.floor, batch.ceiling, batch.at)
-    ahead.checked_to = len(ahead.data)  # the scan checks each CRC before it uses the payload
-    spans: _Int64s = _Int64s()
-    while spans.size < 3 * 512 and ahead.read() and not ahead.has(_CONTROL):
-        if ahead.has(_CODEC_MASK) and ahead.hides_smallest_timestamp():
-            spans.append(ahead.attributes & _CODEC_MASK)
-            spans.append(ahead.at + _HEADER_BYTES)
-            spans.append(ahead.at + ahead.size_bytes)
-        ahead.skip()
-    return memoryview(spans.finish()).cast("q")
+    @cython.cfunc
+    @cython.exceptval(-1)
+    def _read_ahead(self, batch: _Cursor) -> cython.int:
+        """List some payloads that the scan needs, starting with that of *batch*."""
+        ahead: _Cursor = _Cursor(batch.buffer, batch.floor, batch.ceiling, batch.at)
+        ahead.checked_to = len(ahead.data)  # the scan checks each CRC before it uses the result
+        spans: _Int64s = _Int64s()
+        counts: _Int64s = _Int64s()
+        while counts.size < 512 and ahead.read() and not ahead.has(_CONTROL):
+            if ahead.hides_smallest_timestamp():
+                spans.append(ahead.attributes & _CODEC_MASK)
+                spans.append(ahead.at + _HEADER_BYTES)
+                spans.append(ahead.at + ahead.size_bytes)
+                counts.append(ahead.count)
+            ahead.skip()
+        self.spans, self.counts = memoryview(spans.finish()).cast("q"), memoryview(counts.finish()).cast("q")
+        self.row = 0
+        return 0
 
 
 # -- verification --

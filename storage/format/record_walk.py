@@ -34,6 +34,8 @@ _MAX = cython.declare(cython.longlong, 2**63 - 1)
 _MIN = cython.declare(cython.longlong, -_MAX - 1)
 _LONG_LOOP_BYTES = cython.declare(cython.Py_ssize_t, 128 * 1024)
 """A shorter loop keeps the GIL, because getting it back can take milliseconds."""
+_LONG_SCAN_BYTES = cython.declare(cython.Py_ssize_t, 8 * _LONG_LOOP_BYTES)
+"""The same for the timestamp scan, which is several times as fast as the other loops."""
 _MAX_SCANNED_BYTES = cython.declare(cython.Py_ssize_t, 64 * 1024 * 1024)
 """Packing cannot be interrupted, so it returns after this many bytes even if the filter drops them all."""
 _MAX_BATCH_BYTES = cython.declare(cython.Py_ssize_t, MAX_WHOLE_BYTES + HEADER_BYTES)
@@ -344,7 +346,7 @@ class RecordCursor:
         """
         self.stop, self.end, self.left, self.smallest = at, end, count, _MAX
         try:
-            if end - at < 8 * _LONG_LOOP_BYTES:  # this loop is several times as fast as the others
+            if end - at < _LONG_SCAN_BYTES:
                 self._scan_timestamps()
             else:
                 with cython.nogil:
@@ -352,6 +354,29 @@ class RecordCursor:
         except IndexError:
             pass
         return self.stop, self.left, self.smallest
+
+    def scan_batches(self, bounds: cython.const_longlong[::1], counts: cython.const_longlong[::1]) -> array[int]:
+        """Return the smallest timestamp delta of each batch, up to the first one that its records do not fill exactly.
+
+        *bounds* has the start and end of each batch's records, and *counts* their number.
+        """
+        deltas = array("q", [0]) * (len(bounds) // 2)
+        view: cython.longlong[::1] = deltas
+        for number in range(len(view)):
+            self.stop, self.end = bounds[2 * number], bounds[2 * number + 1]
+            self.left, self.smallest = counts[number], _MAX
+            try:
+                if self.end - self.stop < _LONG_SCAN_BYTES:
+                    self._scan_timestamps()
+                else:
+                    with cython.nogil:
+                        self._scan_timestamps()
+            except _INVALID:
+                return deltas[:number]
+            if self.left or self.stop != self.end:
+                return deltas[:number]
+            view[number] = self.smallest
+        return deltas
 
     @cython.cfunc
     @cython.nogil

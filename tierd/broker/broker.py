@@ -6,33 +6,25 @@ from pathlib import Path
 from typing import Protocol
 
 from tierd.base.clock import Clock
-from tierd.broker.api.configs import AlterConfigs, DescribeConfigs, ListConfigResources
+from tierd.broker.api.configs import ConfigHandlers
 from tierd.broker.api.dispatcher import LargeResponseLimiter, RequestDispatcher
 from tierd.broker.api.metadata import (
-    DescribeCluster,
-    DescribeQuorum,
-    DescribeTopicPartitions,
-    ElectLeaders,
-    MetadataHandler,
-    OffsetForLeaderEpoch,
+    LeaderHandlers,
+    MetadataHandlers,
 )
-from tierd.broker.api.topics import CreatePartitions, CreateTopics, DeleteTopics
-from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker, is_fenced
+from tierd.broker.api.topics import TopicHandlers
+from tierd.broker.common.ports import BatchValidator, Handler, RemoteTier, Worker, is_fenced
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.fetch.list_offsets import ListOffsets
 from tierd.broker.groups.admin_handlers import GroupAdminHandlers
 from tierd.broker.groups.consumer_group_handlers import ConsumerGroupHandlers
 from tierd.broker.groups.consumer_group_manager import ClassicMemberAdapter
-from tierd.broker.groups.coordinator import SingleNodeLocator, with_durable_appends
+from tierd.broker.groups.coordinator import with_durable_appends
 from tierd.broker.groups.membership_handlers import GroupHandlers
 from tierd.broker.groups.offset_handlers import OffsetTopicIdAdapter
 from tierd.broker.maintenance.file_monitor import FileMonitor, UnreadableMonitor
 from tierd.broker.maintenance.log_dir_moves import (
-    AlterPartitionReassignments,
-    AlterReplicaLogDirs,
-    DescribeLogDirs,
-    ListPartitionReassignments,
+    LogDirHandlers,
 )
 from tierd.broker.monitoring.problems import LoginState
 from tierd.broker.monitoring.source import SourceMonitor
@@ -54,8 +46,10 @@ from tierd.broker.security.authorizer import ApiCheck, with_authorization
 from tierd.broker.security.cluster_checks import with_read_only
 from tierd.broker.security.group_checks import TransactionChecks
 from tierd.broker.security.topic_checks import TopicChecks
-from tierd.broker.topics.manager import ReplicaPolicy
-from tierd.broker.transactions.handlers import DescribeProducers, TransactionHandlers, WriteTxnMarkers
+from tierd.broker.transactions.handlers import (
+    HangingTransactionHandlers,
+    TransactionHandlers,
+)
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.problems import Refusal
@@ -206,7 +200,8 @@ class Broker:
         await self.server.stop(0 if quick else STOP_GRACE_S)
         parts.expiry.stop()
         await self._join(parts.expiry)
-        await self._stop_exports()
+        for export in parts.exports:  # An unresponsive bucket must not delay the shutdown.
+            await self._cancel(export)
         await parts.transactions.close()  # The next startup completes transactions that are decided but not finished.
         await self._join(parts.transactions)
         parts.consumer_groups.close()
@@ -238,12 +233,6 @@ class Broker:
         parts.read_threads.shutdown(wait=False)
         parts.lookup_threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _stop_exports(self) -> None:
-        """Cancel the backups of group offsets, ACLs and quotas, so that an unresponsive bucket cannot delay
-        shutdown."""
-        for export in self.components.exports:
-            await self._cancel(export)
-
     async def _stop_wal(self, *, quick: bool) -> None:
         if self.wal is None or self.wal not in self._background:
             return
@@ -272,29 +261,39 @@ class Broker:
 
 
 # --- Builds the table that maps API keys to handlers. The dispatcher routes Produce, Fetch and ApiVersions itself.
-# The group and transaction handlers provide their own tables. `tierd.protocol.codes` lists the supported versions.
-_Handlers = dict[ApiKey, ControlHandler]
+# `tierd.protocol.codes` lists the supported versions.
 
 
-def build_handlers(components: BrokerComponents, cluster_id: str, advertised: AdvertisedAddress) -> _Handlers:
+def build_handlers(
+    components: BrokerComponents, cluster_id: str, advertised: AdvertisedAddress
+) -> dict[ApiKey, Handler]:
     """Return all handlers, wrapped with the quota, read-only, ACL and audit checks that are configured."""
-    table = {
-        **_topic_handlers(components, advertised),
-        **_record_handlers(components),
-        **_cluster_handlers(components, cluster_id, advertised),
+    settings, topics, partitions = components.settings, components.topics, components.partitions
+    ids = components.producer_ids
+    table: dict[ApiKey, Handler] = {
+        ApiKey.LIST_OFFSETS: ListOffsets(partitions, components.tier, components.lookup_threads),
+        ApiKey.DELETE_RECORDS: components.delete_records,
+        **MetadataHandlers(topics, partitions, settings, cluster_id, advertised).table(),
+        **LeaderHandlers(partitions).table(),
+        **TopicHandlers(topics, partitions, settings, components.coordinator.delete_topic_offsets).table(),
+        **ConfigHandlers(topics, partitions, settings, advertised).table(),
+        **LogDirHandlers(partitions, components.moves, settings).table(),
         **_group_handlers(components, advertised),
-        **_transaction_handlers(components),
+        **TransactionHandlers(
+            components.transactions, components.topic_ids, ids.next_id, components.offsets.ensure, ids.prefetch
+        ).table(),
+        **HangingTransactionHandlers(partitions, components.markers).table(),
         **CredentialHandlers(components.users).table(),
         **AclHandlers(components.authorizer).table(),
         **QuotaHandlers(components.quotas).table(),
     }
-    table |= MutationQuota(components.quotas, components.partitions, components.settings.num_partitions).wrap(table)
-    if not mode_of(components.settings).accepts_writes:
+    table |= MutationQuota(components.quotas, partitions, settings.num_partitions).wrap(table)
+    if not mode_of(settings).accepts_writes:
         table = with_read_only(table, build_authorization_checks(components))
     if components.authorizer is not None:
         table = with_authorization(table, build_authorization_checks(components), components.authorizer)
-    table = OffsetTopicIdAdapter(components.partitions).wrap(table)
-    return table if components.audit is None else with_auditing(table, components.audit, components.partitions)
+    table = OffsetTopicIdAdapter(partitions).wrap(table)
+    return table if components.audit is None else with_auditing(table, components.audit, partitions)
 
 
 def build_authorization_checks(components: BrokerComponents) -> dict[ApiKey, ApiCheck]:
@@ -308,64 +307,13 @@ def build_authorization_checks(components: BrokerComponents) -> dict[ApiKey, Api
     }
 
 
-def _topic_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> _Handlers:
-    settings, topics, partitions = components.settings, components.topics, components.partitions
-    alter, replicas = AlterConfigs(topics, partitions), ReplicaPolicy.of(settings, partitions.registry)
-    return {
-        ApiKey.CREATE_TOPICS: CreateTopics(
-            topics, partitions, replicas=replicas, default_partitions=settings.num_partitions
-        ),
-        ApiKey.DELETE_TOPICS: DeleteTopics(topics, partitions, deleted=components.coordinator.delete_topic_offsets),
-        ApiKey.CREATE_PARTITIONS: CreatePartitions(topics, replicas=replicas),
-        ApiKey.DESCRIBE_CONFIGS: DescribeConfigs(partitions, settings, advertised),
-        ApiKey.ALTER_CONFIGS: alter,
-        ApiKey.INCREMENTAL_ALTER_CONFIGS: alter,
-    }
-
-
-def _record_handlers(components: BrokerComponents) -> _Handlers:
-    return {
-        ApiKey.LIST_OFFSETS: ListOffsets(components.partitions, components.tier, components.lookup_threads),
-        ApiKey.DELETE_RECORDS: components.delete_records,
-        ApiKey.DESCRIBE_PRODUCERS: DescribeProducers(components.partitions),
-        ApiKey.OFFSET_FOR_LEADER_EPOCH: OffsetForLeaderEpoch(components.partitions),
-    }
-
-
-def _cluster_handlers(components: BrokerComponents, cluster_id: str, advertised: AdvertisedAddress) -> _Handlers:
-    settings, partitions, moves = components.settings, components.partitions, components.moves
-    node_id = settings.node_id
-    metadata = MetadataHandler(
-        components.topics,
-        partitions,
-        node_id=node_id,
-        cluster_id=cluster_id,
-        advertised=advertised,
-        auto_create=settings.auto_create_topics,
-        default_partitions=settings.num_partitions,
-    )
-    return {
-        ApiKey.METADATA: metadata,
-        ApiKey.DESCRIBE_TOPIC_PARTITIONS: DescribeTopicPartitions(partitions, metadata),
-        ApiKey.DESCRIBE_CLUSTER: DescribeCluster(node_id=node_id, cluster_id=cluster_id, advertised=advertised),
-        ApiKey.DESCRIBE_QUORUM: DescribeQuorum(node_id=node_id, advertised=advertised),
-        ApiKey.DESCRIBE_LOG_DIRS: DescribeLogDirs(partitions, moves, with_remote=settings.log_dirs_with_remote),
-        ApiKey.ALTER_REPLICA_LOG_DIRS: AlterReplicaLogDirs(partitions, moves),
-        ApiKey.ALTER_PARTITION_REASSIGNMENTS: AlterPartitionReassignments(partitions, node_id),
-        ApiKey.ELECT_LEADERS: ElectLeaders(partitions),
-        ApiKey.LIST_CONFIG_RESOURCES: ListConfigResources(partitions, node_id),
-        ApiKey.LIST_PARTITION_REASSIGNMENTS: ListPartitionReassignments(),
-    }
-
-
-def _group_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> _Handlers:
+def _group_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> dict[ApiKey, Handler]:
     coordinator, topic_ids = components.coordinator, components.topic_ids
-    node = SingleNodeLocator(components.settings.node_id, advertised)
     table = {
         **GroupHandlers(
             coordinator,
             topic_ids,
-            node,
+            lambda listener: (components.settings.node_id, *advertised(listener)),
             verifier=components.transactions,
             classic_members=ClassicMemberAdapter(coordinator, components.consumer_groups, topic_ids),
             topic_filter=_topic_visibility(components),
@@ -375,7 +323,7 @@ def _group_handlers(components: BrokerComponents, advertised: AdvertisedAddress)
         ).table(),
         **GroupAdminHandlers(coordinator, topic_ids).table(),
     }
-    return {**with_durable_appends(table, components.offsets)}
+    return with_durable_appends(table, components.offsets)
 
 
 def _topic_visibility(components: BrokerComponents) -> Callable[[RequestHeader], Callable[[str], bool]]:
@@ -389,11 +337,3 @@ def _topic_visibility(components: BrokerComponents) -> Callable[[RequestHeader],
         return lambda topic: rights.may(Operation.DESCRIBE, ResourceType.TOPIC, topic)
 
     return filter_for
-
-
-def _transaction_handlers(components: BrokerComponents) -> _Handlers:
-    ids = components.producer_ids
-    txn_handlers = TransactionHandlers(
-        components.transactions, components.topic_ids, ids.next_id, components.offsets.ensure, ids.prefetch
-    )
-    return {**txn_handlers.table(), ApiKey.WRITE_TXN_MARKERS: WriteTxnMarkers(components.markers)}

@@ -18,12 +18,12 @@ from tierd.broker.fetch.session import FetchSessionCache
 from tierd.broker.groups.admin_handlers import OffsetExpiration
 from tierd.broker.groups.classic_model import GroupLimits
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
-from tierd.broker.groups.coordinator import BrokerTopicLookup, GroupCoordinator
+from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore, OffsetChanges
 from tierd.broker.groups.offset_handlers import TransactionalOffsets
 from tierd.broker.maintenance.file_monitor import SegmentRepairer
 from tierd.broker.maintenance.housekeeping import DeletionUploader, Housekeeping
-from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.maintenance.log_cleaner import LogCleaner
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
 from tierd.broker.maintenance.space_keeper import SpaceKeeper
 from tierd.broker.network.sasl.scram import CredentialStore
@@ -36,7 +36,7 @@ from tierd.broker.quotas.manager import ClientQuotaManager
 from tierd.broker.security.acl_handlers import AccessBackup, AccessBackupStore
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.topics.internal_topic import InternalTopic
-from tierd.broker.topics.manager import TopicManager
+from tierd.broker.topics.manager import TopicLookup, TopicManager
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
 from tierd.broker.transactions.markers import BucketTransactions, CommitMarkerTracker, MarkerWriter
@@ -130,7 +130,7 @@ class BrokerComponents:
         )
 
     def _build_groups(self, registry: Registry, backup_tier: MetadataBackupTier | None) -> None:
-        self.topic_ids = BrokerTopicLookup(self.partitions)
+        self.topic_ids = TopicLookup(self.partitions)
         self.offsets = self._internal(OFFSETS_TOPIC, self.settings.offsets_topic_partitions)
         self.coordinator = GroupCoordinator(
             self.offsets, self._clock, limits=_group_limits(self.settings), legacy_values=self._legacy_values
@@ -206,31 +206,24 @@ class BrokerComponents:
     def _create_marker_tracker(self) -> CommitMarkerTracker | None:
         if self.wal is None or self.tier is None or self.bucket_commits is None:
             return None
-        tracker = CommitMarkerTracker(self.partitions, self.tier, self.bucket_commits, self._resume_transactions)
+        tracker = CommitMarkerTracker(
+            self.partitions, self.tier, self.bucket_commits, lambda: self.transactions.resume()
+        )
         self.wal.listeners.append(tracker)
         return tracker
 
-    async def _resume_transactions(self) -> bool:
-        return await self.transactions.resume()
-
     def _create_log_cleaner(self, worker: Worker) -> LogCleaner:
-        cleaner = self.settings.cleaner
-        limits = CleanerLimits(
-            memory_bytes=cleaner.memory_bytes,
-            reserve_bytes=self.settings.disk_reserve_bytes,
-            backoff_ms=cleaner.backoff_ms,
-        )
-        flusher, changed = self.housekeeping.flusher, self.housekeeping.appended
         return LogCleaner(
             self.partitions,
             worker,
-            flusher,
+            self.housekeeping.flusher,
             self.tier,
             self._clock,
             self.counters,
-            limits,
+            self.settings.cleaner,
+            reserve_bytes=self.settings.disk_reserve_bytes,
             clock_guard=self.clock_guard,
-            changed=changed,
+            changed=self.housekeeping.appended,
         )
 
     def _authorizer(self, registry: Registry) -> Authorizer | None:

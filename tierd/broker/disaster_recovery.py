@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import partition_of
-from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
+from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
 from tierd.broker.groups.shard import CoordinatorNotAvailable
 from tierd.broker.partitions.data_dirs import NO_DIRECTORY
@@ -21,6 +21,7 @@ from tierd.broker.partitions.log_startup import flush_log
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import TopicRow
+from tierd.broker.topics.internal_topic import InternalTopic
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets
@@ -117,7 +118,7 @@ async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partiti
 async def merge_groups(
     file: GroupFile,
     coordinator: GroupCoordinator,
-    offsets: OffsetsLog,
+    offsets: InternalTopic,
     partitions: PartitionManager,
     shared_ends: Mapping[int, int] | None,
 ) -> set[str]:
@@ -151,7 +152,7 @@ async def reset_transactional_offsets(
     producer_ids: Collection[int],
     groups: Iterable[GroupOffsets],
     coordinator: GroupCoordinator,
-    offsets: OffsetsLog,
+    offsets: InternalTopic,
     partitions: PartitionManager,
 ) -> ResetResult:
     """Durably reset the groups of these producers to the offsets in *groups*. Raise TierdError or OSError."""
@@ -170,7 +171,7 @@ async def reset_transactional_offsets(
 
 
 async def lower_group_offsets(
-    logs: Iterable[Partition], coordinator: GroupCoordinator, offsets: OffsetsLog, partitions: PartitionManager
+    logs: Iterable[Partition], coordinator: GroupCoordinator, offsets: InternalTopic, partitions: PartitionManager
 ) -> set[str]:
     """Durably lower the offsets beyond the ends of *logs*, and return their groups. Raise TierdError or OSError."""
     ends = {(one.name.topic, one.name.partition): _end_offset(one) for one in logs}

@@ -22,8 +22,9 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.cluster_checks import denied_partitions, may_write, without_denied
+from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.handlers import translate_error
-from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.protocol.codes import PRODUCE_SERVED_FROM, ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader, TopicKey, parse_request_header
 from tierd.protocol.produce import (
@@ -153,7 +154,7 @@ class ProduceHandler:
         commits: GroupCommitter,
         deferred_appends: DeferredAppendQueue[DeferredResult],
         *,
-        verifier: TransactionVerifier,
+        verifier: TransactionCoordinator,
         appended: Callable[[Partition], None],
         authorizer: Authorizer | None = None,
         is_mirror: bool = False,
@@ -421,7 +422,7 @@ class TransactionCheck:
     Event loop thread only.
     """
 
-    def __init__(self, partitions: PartitionManager, verifier: TransactionVerifier) -> None:
+    def __init__(self, partitions: PartitionManager, verifier: TransactionCoordinator) -> None:
         self._partitions = partitions
         self._verifier = verifier
 

@@ -80,11 +80,3 @@ class FakeTopics:
 
     def name_of(self, topic_id: Uuid) -> str | None:
         return next((name for name, known in self.ids.items() if known == topic_id), None)
-
-
-class FakeNodes:
-    def __init__(self) -> None:
-        self.available = True
-
-    def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
-        return (1, "127.0.0.1", 19094) if self.available else None

@@ -16,32 +16,28 @@ from tierd.broker.groups.consumer_group_handlers import ConsumerGroupHandlers
 from tierd.broker.groups.consumer_group_manager import ClassicMemberAdapter, ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.membership_handlers import GroupHandlers
-from tierd.broker.transactions.ports import TransactionVerifier
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.generic_codec import make_response
 from tierd.protocol.primitives import RequestHeader
 
-from .fake_log import FakeLog, FakeNodes, FakeTopics
+from .fake_log import FakeLog, FakeTopics
 from .fake_verifier import FakeVerifier
 
 
 class CoordinatorHarness:
     """The group handlers on a fake log."""
 
-    def __init__(
-        self, log: FakeLog | None = None, limits: GroupLimits | None = None, verifier: TransactionVerifier | None = None
-    ) -> None:
+    def __init__(self, log: FakeLog | None = None, limits: GroupLimits | None = None, verifier=None) -> None:
         self.log = log or FakeLog()
         self.clock = FakeClock()
         self.topics = FakeTopics()
-        self.nodes = FakeNodes()
         self.coordinator = GroupCoordinator(self.log, self.clock, limits=limits)
         ids = self._ids = itertools.count(1)
         self.consumers = ConsumerGroupManager(self.coordinator, self.topics)
         handlers = GroupHandlers(
             self.coordinator,
             self.topics,
-            self.nodes,
+            lambda listener: (1, "127.0.0.1", 19094),
             verifier=verifier or FakeVerifier(),
             classic_members=ClassicMemberAdapter(self.coordinator, self.consumers, self.topics),
             new_id=lambda: f"id{next(ids)}",

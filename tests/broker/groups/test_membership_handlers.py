@@ -70,7 +70,7 @@ def test_find_coordinator_in_every_version(version: int) -> None:
             assert found.error_message == ("NONE" if version < 4 else "")
             assert (await find(harness, "g", 2)).error_code == ErrorCode.INVALID_REQUEST
         assert (await find(harness, "")).error_code == ErrorCode.NONE
-        harness.nodes.available = False
+        harness.coordinator.outdated_partitions = frozenset(range(50))
         assert (await find(harness, "g")).error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
 
     run(scenario())

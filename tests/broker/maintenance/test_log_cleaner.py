@@ -24,8 +24,9 @@ from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.common.error_codes import Counters
 from tierd.broker.maintenance.group_commit import LogFlusher
-from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.maintenance.log_cleaner import LogCleaner
 from tierd.broker.partitions.partition import Partition
+from tierd.config.model import CleanerSettings
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.format.views import Claim, ClaimState, RemotePartition
 from tierd.storage.compaction.cleaner import Cleaner
@@ -115,7 +116,8 @@ class Harness:
             tier,  # type: ignore[arg-type]
             self.clock,
             self.counters,
-            CleanerLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
+            CleanerSettings(memory_bytes=1 << 20, backoff_ms=10),
+            reserve_bytes=0,
             clock_guard=ClockGuard(self.clock),
             changed=self.changed.append,
         )

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tierd.base.errors import DiskFull
+from tierd.broker.common.ports import Handler
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.partitions.manager import PartitionManager, Topic
@@ -17,7 +18,7 @@ from tierd.config.topic_precedence import Source, TopicDefaults
 from tierd.config.topic_settings import HOUR_MS
 from tierd.config.unknown_names import EQUIVALENTS
 from tierd.config.value_types import INT_MAX, LONG_MAX, Boolean, ChoiceSet, Number, Ratio, TextList
-from tierd.protocol.codes import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 
 log = logging.getLogger(__name__)
@@ -38,15 +39,25 @@ _SOURCES = {Source.TOPIC: _DYNAMIC_TOPIC, Source.BUILT_IN: _DEFAULT}
 _LISTS = frozenset({"cleanup.policy", *_THROTTLES})
 
 
-class DescribeConfigs:
-    """Describes topic, group and broker settings. A resource that is requested more than once is returned once."""
-
-    def __init__(self, partitions: PartitionManager, settings: Settings, advertised: AdvertisedAddress) -> None:
+class ConfigHandlers:
+    def __init__(
+        self, topics: TopicManager, partitions: PartitionManager, settings: Settings, advertised: AdvertisedAddress
+    ) -> None:
+        self._topics = topics
         self._partitions = partitions
         self._settings = settings
         self._advertised = advertised
 
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {
+            ApiKey.DESCRIBE_CONFIGS: self.describe,
+            ApiKey.ALTER_CONFIGS: self.alter,
+            ApiKey.INCREMENTAL_ALTER_CONFIGS: self.alter,
+            ApiKey.LIST_CONFIG_RESOURCES: self.list_resources,
+        }
+
+    async def describe(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """Describe topic, group and broker settings. A resource that is requested more than once is returned once."""
         documented = getattr(request, "include_documentation", False)
         resources = iter_yielding(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
         return {"results": [self._describe(item, request.include_synonyms, documented) async for item in resources]}
@@ -55,7 +66,7 @@ class DescribeConfigs:
         try:
             rows = self._rows(resource, synonyms, documented)
         except TopicError as error:
-            return _result(resource, error.code, error.message, configs=())
+            return _result(resource, error.code, str(error), configs=())
         wanted = resource.configuration_keys
         configs = [row for row in rows if not wanted or row["name"] in wanted]
         return _result(resource, ErrorCode.NONE, "", configs=configs)
@@ -106,22 +117,12 @@ class DescribeConfigs:
             yield {**row, "synonyms": synonym_rows}
 
     def _list_broker_configs(self) -> dict[str, BrokerConfig]:
-        return list_broker_configs(self._settings, self._partitions.defaults, self._advertised_listeners())
-
-    def _advertised_listeners(self) -> str:
-        """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""
         addresses = ((name, *self._advertised(name)) for name in self._settings.endpoints)
-        return ",".join(f"{name}://{HostPort(host, port)}" for name, host, port in addresses)
+        listeners = ",".join(f"{name}://{HostPort(host, port)}" for name, host, port in addresses)
+        return list_broker_configs(self._settings, self._partitions.defaults, listeners)
 
-
-class AlterConfigs:
-    """Handles IncrementalAlterConfigs and the older AlterConfigs, which replaces all settings at once."""
-
-    def __init__(self, topics: TopicManager, partitions: PartitionManager) -> None:
-        self._topics = topics
-        self._partitions = partitions
-
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    async def alter(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """Handle IncrementalAlterConfigs and the older AlterConfigs, which replaces all settings at once."""
         resources = iter_yielding(request.resources, _RESOURCES_PER_YIELD)
         return {"responses": [await self._alter(resource, request.validate_only) async for resource in resources]}
 
@@ -136,7 +137,7 @@ class AlterConfigs:
             config = _apply_changes(topic.row.config, resource.configs, self._list_values(topic))
             await self._topics.reconfigure(topic, config, check_only=validate_only)
         except TopicError as error:
-            return _result(resource, error.code, error.message)
+            return _result(resource, error.code, str(error))
         except (DiskFull, OSError) as error:
             log.error("cannot change topic configuration", extra={"topic": resource.resource_name, "why": str(error)})
             return _result(resource, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
@@ -147,22 +148,15 @@ class AlterConfigs:
         found = self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted)
         return {setting.name: setting.text for setting in found if setting.name in _LISTS and setting.text is not None}
 
-
-class ListConfigResources:
-    """Lists the resources that DescribeConfigs can describe."""
-
-    def __init__(self, partitions: PartitionManager, node_id: int) -> None:
-        self._partitions = partitions
-        self._node_id = node_id
-
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    async def list_resources(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """List the resources that DescribeConfigs can describe."""
         requested = getattr(request, "resource_types", (_CLIENT_METRICS,))
         wanted = frozenset(requested) or _LISTABLE_TYPES
         if not wanted <= _LISTABLE_TYPES:
             return {"error_code": ErrorCode.UNSUPPORTED_VERSION, "config_resources": ()}
         names = [(topic.name, TOPIC) for topic in self._partitions.topics()] if TOPIC in wanted else []
         if BROKER in wanted:
-            names.append((str(self._node_id), BROKER))
+            names.append((str(self._settings.node_id), BROKER))
         rows = [{"resource_name": name, "resource_type": kind} for name, kind in names]
         return {"error_code": ErrorCode.NONE, "config_resources": rows}
 

@@ -9,11 +9,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kio.static.protocol import RequestPayload, ResponsePayload
+from kio.static.protocol import RequestPayload
 
 from tierd.base.ids import Uuid
 from tierd.broker.common.error_codes import Counters
-from tierd.broker.common.handler_types import ControlHandler
+from tierd.broker.common.ports import Handler
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
@@ -42,7 +42,7 @@ class RequestDispatcher:
         self,
         produce: ProduceHandler,
         fetch: FetchHandler,
-        control: Mapping[ApiKey, ControlHandler],
+        control: Mapping[ApiKey, Handler],
         counters: Counters,
         limiter: LargeResponseLimiter,
     ) -> None:
@@ -142,18 +142,15 @@ def _decode(header: RequestHeader, frame: memoryview, position: int) -> RequestP
     return decode_control(header.api_key, header.version, frame[position:])
 
 
-def _is_large(response: Mapping[str, object] | ResponsePayload) -> bool:
-    if not isinstance(response, Mapping):
-        return False
+def _is_large(response: Mapping[str, object]) -> bool:
     rows = [row for value in response.values() if isinstance(value, (list, tuple)) for row in value]
     nested = [value for row in rows if isinstance(row, Mapping) for value in row.values()]
     return len(rows) + sum(len(value) for value in nested if isinstance(value, (list, tuple))) > LARGE_RESPONSE_ROWS
 
 
-def _encode(header: RequestHeader, response: Mapping[str, object] | ResponsePayload) -> bytes:
-    if isinstance(response, Mapping):
-        response = make_response(header.api_key, header.version, **response)
-    return encode_control(header.correlation_id, header.version, response)
+def _encode(header: RequestHeader, response: Mapping[str, object]) -> bytes:
+    payload = make_response(header.api_key, header.version, **response)
+    return encode_control(header.correlation_id, header.version, payload)
 
 
 # --- The ApiVersions response: supported API versions and features.

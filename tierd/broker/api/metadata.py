@@ -1,4 +1,4 @@
-"""The Metadata handler: describes topics and their leaders, and auto-creates topics."""
+"""Handlers that describe topics, their leaders and the cluster. Metadata also auto-creates topics."""
 
 import logging
 from collections.abc import Collection, Iterable
@@ -7,17 +7,18 @@ from uuid import UUID
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.common.ports import Fields
+from tierd.broker.common.ports import Fields, Handler
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.security.acl_binding import CLUSTER_OPERATIONS, OPERATIONS_OMITTED, TOPIC_OPERATIONS
 from tierd.broker.topics.manager import TopicError, TopicManager
+from tierd.config.model import Settings
 from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.value_types import LONG_MAX
-from tierd.protocol.codes import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 
 log = logging.getLogger(__name__)
@@ -27,31 +28,41 @@ _MAX_AUTO_CREATED = 100
 _TOPICS_PER_YIELD = 50
 _TOPIC_IDS_FROM = 12
 """Versions 10 and 11 have the field, but Kafka refuses its use."""
+_BROKERS, _CONTROLLERS = 1, 2
+_METADATA: Final = "__cluster_metadata"
+_DESCRIBED_TOPICS_PER_YIELD: Final = 200
+_MAX_PARTITIONS: Final = 2_000
+"""Per response, like Kafka's max.request.partition.size.limit. The client gets the rest through the cursor."""
+_NO_ELR: Final[Fields] = {"eligible_leader_replicas": (), "last_known_elr": ()}
 
 
-class MetadataHandler:
-    """Handles Metadata requests, and builds the topic entries that DescribeTopicPartitions also uses."""
+class MetadataHandlers:
+    """Describes the topics and the cluster."""
 
     def __init__(
         self,
         topics: TopicManager,
         partitions: PartitionManager,
-        *,
-        node_id: int,
+        settings: Settings,
         cluster_id: str,
         advertised: AdvertisedAddress,
-        auto_create: bool,
-        default_partitions: int,
     ) -> None:
         self._topics = topics
         self._partitions = partitions
-        self._node_id = node_id
+        self._settings = settings
+        self._node_id = settings.node_id
         self._cluster_id = cluster_id
         self._advertised = advertised
-        self._auto_create = auto_create
-        self._default_partitions = default_partitions
 
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {
+            ApiKey.METADATA: self.metadata,
+            ApiKey.DESCRIBE_TOPIC_PARTITIONS: self.describe_topic_partitions,
+            ApiKey.DESCRIBE_CLUSTER: self.describe_cluster,
+            ApiKey.DESCRIBE_QUORUM: self.describe_quorum,
+        }
+
+    async def metadata(self, header: RequestHeader, request: Any) -> dict[str, object]:
         if header.version < _TOPIC_IDS_FROM and any(map(_is_by_id, request.topics or ())):
             rows = [_error_row(row.name or "", row.topic_id, ErrorCode.INVALID_REQUEST) for row in request.topics]
             return {"brokers": (), "topics": rows}
@@ -75,7 +86,7 @@ class MetadataHandler:
     async def _requested_rows(self, header: RequestHeader, request: Any) -> list[dict[str, object]]:
         if request.topics is None or (header.version == 0 and not request.topics):
             return await self._all_rows()
-        may_create = self._auto_create and getattr(request, "allow_auto_topic_creation", True)
+        may_create = self._settings.auto_create_topics and getattr(request, "allow_auto_topic_creation", True)
         creations_left = _MAX_AUTO_CREATED if may_create else 0
         rows = []
         async for requested in iter_yielding(dict.fromkeys(request.topics), _TOPICS_PER_YIELD):
@@ -94,35 +105,35 @@ class MetadataHandler:
         async for name in iter_yielding(sorted(topic.name for topic in self._partitions.topics()), _TOPICS_PER_YIELD):
             topic = self._partitions.topic(name)
             if topic is not None:
-                rows.append(self.topic_row(topic))
+                rows.append(self._topic_row(topic))
         return rows
 
     def _by_id(self, topic_id: UUID) -> dict[str, object]:
         topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
-        return _error_row(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self.topic_row(topic)
+        return _error_row(None, topic_id, ErrorCode.UNKNOWN_TOPIC_ID) if topic is None else self._topic_row(topic)
 
     async def _by_name(self, name: str, may_create: bool) -> dict[str, object]:
         topic = self._partitions.topic(name)
         if topic is not None:
-            return self.topic_row(topic)
+            return self._topic_row(topic)
         if find_name_error(name) is not None:
             return _error_row(name, None, ErrorCode.INVALID_TOPIC_EXCEPTION)
         if not may_create or is_internal(name):
             return _error_row(name, None, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         try:
-            return self.topic_row(await self._topics.ensure(name, self._default_partitions))
+            return self._topic_row(await self._topics.ensure(name, self._settings.num_partitions))
         except TopicError as error:
             return _error_row(name, None, error.code)
         except (DiskFull, OSError) as error:
             log.error("cannot create topic", extra={"topic": name, "why": str(error)})
             return _error_row(name, None, ErrorCode.KAFKA_STORAGE_ERROR)
 
-    def topic_row(self, topic: Topic) -> dict[str, object]:
+    def _topic_row(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic with all its partitions."""
-        partitions = [self.partition_row(topic, number) for number in range(topic.row.partitions)]
-        return {**self.topic_fields(topic), "partitions": partitions}
+        partitions = [self._partition_row(topic, number) for number in range(topic.row.partitions)]
+        return {**self._topic_fields(topic), "partitions": partitions}
 
-    def topic_fields(self, topic: Topic) -> dict[str, object]:
+    def _topic_fields(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic without its partitions."""
         return {
             "error_code": 0,
@@ -131,7 +142,7 @@ class MetadataHandler:
             "is_internal": topic.internal,
         }
 
-    def partition_row(self, topic: Topic, number: int) -> dict[str, object]:
+    def _partition_row(self, topic: Topic, number: int) -> dict[str, object]:
         leader = self._partitions.leader_of(topic, number)
         if leader is None:
             outage = topic.offline.get(number)
@@ -155,32 +166,43 @@ class MetadataHandler:
             "offline_replicas": (),
         }
 
+    async def describe_topic_partitions(self, header: RequestHeader, request: Any) -> Fields:
+        """Describe the requested topics, or all, sorted by name and paginated with a cursor."""
+        requested = {row.name for row in request.topics}
+        names = requested or {topic.name for topic in self._partitions.topics()}
+        first = 0
+        if request.cursor is not None:
+            begin, first = request.cursor.topic_name, request.cursor.partition_index
+            if first < 0 or (requested and begin not in requested):
+                return {"topics": [_described_error_row(name, ErrorCode.INVALID_REQUEST) for name in sorted(requested)]}
+            names = {name for name in names if name >= begin}
+            first = first if begin in names else 0
+        limit = max(min(request.response_partition_limit, _MAX_PARTITIONS), 1)
+        return self._page(sorted(names), first, limit)
 
-def _is_by_id(requested: Any) -> bool:
-    return requested.name is None or getattr(requested, "topic_id", None) is not None
+    def _page(self, names: Collection[str], first: int, limit: int) -> Fields:
+        rows: list[Fields] = []
+        for name in names:
+            if limit == 0:
+                return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": 0}}
+            topic = self._partitions.topic(name)
+            if topic is None:
+                unknown = find_name_error(name) is None
+                code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if unknown else ErrorCode.INVALID_TOPIC_EXCEPTION
+                rows.append(_described_error_row(name, code))
+                continue
+            stop = min(first + limit, topic.row.partitions)
+            page = [{**self._partition_row(topic, number), **_NO_ELR} for number in range(first, stop)]
+            fields = self._topic_fields(topic)
+            rows.append({**fields, "partitions": page, "topic_authorized_operations": TOPIC_OPERATIONS})
+            if stop < topic.row.partitions:
+                return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": stop}}
+            limit -= len(page)
+            first = 0
+        return {"topics": rows, "next_cursor": None}
 
-
-def _error_row(name: str | None, topic_id: UUID | None, code: ErrorCode) -> dict[str, object]:
-    return {"error_code": code, "name": name, "topic_id": topic_id, "is_internal": False, "partitions": ()}
-
-
-# --- Handlers for DescribeCluster, DescribeQuorum and DescribeTopicPartitions.
-_BROKERS, _CONTROLLERS = 1, 2
-_METADATA: Final = "__cluster_metadata"
-_DESCRIBED_TOPICS_PER_YIELD: Final = 200
-_MAX_PARTITIONS: Final = 2_000
-"""Per response, like Kafka's max.request.partition.size.limit. The client gets the rest through the cursor."""
-
-
-class DescribeCluster:
-    """Handles DescribeCluster. It reports a single broker that is also the controller."""
-
-    def __init__(self, *, node_id: int, cluster_id: str, advertised: AdvertisedAddress) -> None:
-        self._node_id = node_id
-        self._cluster_id = cluster_id
-        self._advertised = advertised
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+    async def describe_cluster(self, header: RequestHeader, request: Any) -> Fields:
+        """Report a single broker that is also the controller."""
         endpoint_type = getattr(request, "endpoint_type", _BROKERS)
         if endpoint_type != _BROKERS:
             known = endpoint_type == _CONTROLLERS
@@ -198,15 +220,8 @@ class DescribeCluster:
             "cluster_authorized_operations": operations,
         }
 
-
-class DescribeQuorum:
-    """Describes a one-node quorum, like Kafka in combined mode. There is no metadata log, so its offsets are 0."""
-
-    def __init__(self, *, node_id: int, advertised: AdvertisedAddress) -> None:
-        self._node_id = node_id
-        self._advertised = advertised
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+    async def describe_quorum(self, header: RequestHeader, request: Any) -> Fields:
+        """Describe a one-node quorum, like Kafka in combined mode. Without a metadata log, its offsets are 0."""
         requested = [(row.topic_name, [part.partition_index for part in row.partitions]) for row in request.topics[:2]]
         if requested != [(_METADATA, [0])]:
             rows = [
@@ -240,53 +255,16 @@ class DescribeQuorum:
         }
 
 
-class DescribeTopicPartitions:
-    """Describes the requested topics, or all, sorted by name and paginated with a cursor."""
+def _is_by_id(requested: Any) -> bool:
+    return requested.name is None or getattr(requested, "topic_id", None) is not None
 
-    def __init__(self, partitions: PartitionManager, metadata: MetadataHandler) -> None:
-        self._partitions = partitions
-        self._metadata = metadata
 
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        requested = {row.name for row in request.topics}
-        names = requested or {topic.name for topic in self._partitions.topics()}
-        first = 0
-        if request.cursor is not None:
-            begin, first = request.cursor.topic_name, request.cursor.partition_index
-            if first < 0 or (requested and begin not in requested):
-                return {"topics": [_described_error_row(name, ErrorCode.INVALID_REQUEST) for name in sorted(requested)]}
-            names = {name for name in names if name >= begin}
-            first = first if begin in names else 0
-        limit = max(min(request.response_partition_limit, _MAX_PARTITIONS), 1)
-        return self._page(sorted(names), first, limit)
-
-    def _page(self, names: Collection[str], first: int, limit: int) -> Fields:
-        rows: list[Fields] = []
-        for name in names:
-            if limit == 0:
-                return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": 0}}
-            topic = self._partitions.topic(name)
-            if topic is None:
-                unknown = find_name_error(name) is None
-                code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if unknown else ErrorCode.INVALID_TOPIC_EXCEPTION
-                rows.append(_described_error_row(name, code))
-                continue
-            stop = min(first + limit, topic.row.partitions)
-            page = [{**self._metadata.partition_row(topic, number), **_NO_ELR} for number in range(first, stop)]
-            fields = self._metadata.topic_fields(topic)
-            rows.append({**fields, "partitions": page, "topic_authorized_operations": TOPIC_OPERATIONS})
-            if stop < topic.row.partitions:
-                return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": stop}}
-            limit -= len(page)
-            first = 0
-        return {"topics": rows, "next_cursor": None}
+def _error_row(name: str | None, topic_id: UUID | None, code: ErrorCode) -> dict[str, object]:
+    return {"error_code": code, "name": name, "topic_id": topic_id, "is_internal": False, "partitions": ()}
 
 
 def _no_quorum(partition: int) -> Fields:
     return {"partition_index": partition, "error_code": ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "leader_id": 0}
-
-
-_NO_ELR: Final[Fields] = {"eligible_leader_replicas": (), "last_known_elr": ()}
 
 
 def _described_error_row(name: str, code: ErrorCode) -> Fields:
@@ -297,41 +275,6 @@ def _described_error_row(name: str, code: ErrorCode) -> Fields:
 _PREFERRED, _UNCLEAN = 0, 1
 _UNDEFINED: Final = -1
 _PARTITIONS_PER_YIELD: Final = 200
-
-
-class ElectLeaders:
-    """Handles ElectLeaders. No election is ever needed, because this node leads every partition that it has."""
-
-    def __init__(self, partitions: PartitionManager) -> None:
-        self._partitions = partitions
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        kind = getattr(request, "election_type", _PREFERRED)
-        if kind not in (_PREFERRED, _UNCLEAN):
-            return {"error_code": ErrorCode.INVALID_REQUEST, "replica_election_results": ()}
-        if request.topic_partitions is None:  # All partitions that need an election.
-            return {"error_code": ErrorCode.NONE, "replica_election_results": ()}
-        rows = [
-            {"topic": requested.topic, "partition_result": self._rows(requested.topic, requested.partitions, kind)}
-            for requested in request.topic_partitions
-        ]
-        return {"error_code": ErrorCode.NONE, "replica_election_results": rows}
-
-    def _rows(self, topic: str, numbers: Iterable[int], kind: int) -> list[Fields]:
-        codes = ((number, self._code(topic, number, kind)) for number in numbers)
-        return [
-            {"partition_id": number, "error_code": code, "error_message": _MESSAGES[code]} for number, code in codes
-        ]
-
-    def _code(self, topic: str, number: int, kind: int) -> ErrorCode:
-        if self._partitions.serving(topic, number) is not None:
-            return ErrorCode.ELECTION_NOT_NEEDED
-        if self._partitions.missing_error(topic, number) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
-            return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        preferred = kind == _PREFERRED
-        return ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE if preferred else ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
-
-
 _NOT_SERVED: Final = "The only copy of the partition is in an offline data directory, or waits for the bucket."
 _MESSAGES: Final = {
     ErrorCode.ELECTION_NOT_NEEDED: "Leader election not needed for topic partition.",
@@ -341,20 +284,57 @@ _MESSAGES: Final = {
 }
 
 
-class OffsetForLeaderEpoch:
-    """Returns the end offset of a leader epoch, which clients use to detect log truncation."""
-
+class LeaderHandlers:
     def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
 
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {ApiKey.ELECT_LEADERS: self.elect_leaders, ApiKey.OFFSET_FOR_LEADER_EPOCH: self.offset_for_leader_epoch}
+
+    async def elect_leaders(self, header: RequestHeader, request: Any) -> Fields:
+        """No election is ever needed, because this node leads every partition that it has."""
+        kind = getattr(request, "election_type", _PREFERRED)
+        if kind not in (_PREFERRED, _UNCLEAN):
+            return {"error_code": ErrorCode.INVALID_REQUEST, "replica_election_results": ()}
+        if request.topic_partitions is None:  # All partitions that need an election.
+            return {"error_code": ErrorCode.NONE, "replica_election_results": ()}
+        rows = [
+            {
+                "topic": requested.topic,
+                "partition_result": self._election_rows(requested.topic, requested.partitions, kind),
+            }
+            for requested in request.topic_partitions
+        ]
+        return {"error_code": ErrorCode.NONE, "replica_election_results": rows}
+
+    def _election_rows(self, topic: str, numbers: Iterable[int], kind: int) -> list[Fields]:
+        codes = ((number, self._election_code(topic, number, kind)) for number in numbers)
+        return [
+            {"partition_id": number, "error_code": code, "error_message": _MESSAGES[code]} for number, code in codes
+        ]
+
+    def _election_code(self, topic: str, number: int, kind: int) -> ErrorCode:
+        if self._partitions.serving(topic, number) is not None:
+            return ErrorCode.ELECTION_NOT_NEEDED
+        if self._partitions.missing_error(topic, number) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+            return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        preferred = kind == _PREFERRED
+        return ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE if preferred else ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
+
+    async def offset_for_leader_epoch(self, header: RequestHeader, request: Any) -> Fields:
+        """Return the end offset of a leader epoch, which clients use to detect log truncation."""
         rows = []
         for topic in request.topics:
             requested = iter_yielding(topic.partitions, _PARTITIONS_PER_YIELD)
-            rows.append({"topic": topic.topic, "partitions": [self._row(topic.topic, row) async for row in requested]})
+            rows.append(
+                {
+                    "topic": topic.topic,
+                    "partitions": [self._find_epoch_end(topic.topic, row) async for row in requested],
+                }
+            )
         return {"topics": rows}
 
-    def _row(self, topic: str, requested: Any) -> Fields:
+    def _find_epoch_end(self, topic: str, requested: Any) -> Fields:
         partition = self._partitions.serving(topic, requested.partition)
         if partition is None:
             return _epoch_row(requested.partition, self._partitions.missing_error(topic, requested.partition))

@@ -10,15 +10,16 @@ from uuid import UUID
 
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import Handler, RemoteTier
 from tierd.broker.groups.shard import CoordinatorNotAvailable
 from tierd.broker.maintenance.housekeeping import DeletionUploader
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.topics.manager import ReplicaPolicy, TopicError, TopicManager
+from tierd.config.model import Settings
 from tierd.config.topic_names import is_repartition_topic
 from tierd.config.topic_precedence import Source
-from tierd.protocol.codes import ErrorCode
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 
 log = logging.getLogger(__name__)
@@ -26,20 +27,33 @@ log = logging.getLogger(__name__)
 # --- Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 _CONFIG_SOURCE = {Source.TOPIC: 1, Source.BUILT_IN: 5}
 _STATIC = 4
+_BOTH = "You may not specify both topic name and topic id."
 
 
-class CreateTopics:
-    """Creates topics. The replication factor is always 1."""
-
+class TopicHandlers:
     def __init__(
-        self, topics: TopicManager, partitions: PartitionManager, *, replicas: ReplicaPolicy, default_partitions: int
+        self,
+        topics: TopicManager,
+        partitions: PartitionManager,
+        settings: Settings,
+        on_deleted: Callable[[str, Uuid], Awaitable[object]],
     ) -> None:
+        """*on_deleted* is called for every deleted topic, so that groups can drop their offsets for it."""
         self._topics = topics
         self._partitions = partitions
-        self._replicas = replicas
-        self._default_partitions = default_partitions
+        self._replicas = ReplicaPolicy.of(settings, partitions.registry)
+        self._default_partitions = settings.num_partitions
+        self._on_deleted = on_deleted
 
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {
+            ApiKey.CREATE_TOPICS: self.create,
+            ApiKey.DELETE_TOPICS: self.delete,
+            ApiKey.CREATE_PARTITIONS: self.create_partitions,
+        }
+
+    async def create(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """Create topics. The replication factor is always 1."""
         name_counts = Counter(topic.name for topic in request.topics)
         rows = []
         for requested in {topic.name: topic for topic in request.topics}.values():
@@ -50,7 +64,7 @@ class CreateTopics:
                     raise TopicError(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {name}")
                 rows.append(await self._create(requested, request.validate_only))
             except TopicError as error:
-                rows.append(_create_error_row(name, error.code, error.message))
+                rows.append(_create_error_row(name, error.code, str(error)))
             except (DiskFull, OSError) as error:
                 log.error("cannot create topic", extra={"topic": name, "why": str(error)})
                 rows.append(_create_error_row(name, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
@@ -107,22 +121,8 @@ class CreateTopics:
             "configs": configs,
         }
 
-
-_BOTH = "You may not specify both topic name and topic id."
-
-
-class DeleteTopics:
-    """Deletes topics by name or by id."""
-
-    def __init__(
-        self, topics: TopicManager, partitions: PartitionManager, *, deleted: Callable[[str, Uuid], Awaitable[object]]
-    ) -> None:
-        """*deleted* is called for every deleted topic, so that groups can drop their offsets for it."""
-        self._topics = topics
-        self._partitions = partitions
-        self._on_deleted = deleted
-
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+    async def delete(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """Delete topics by name or by id."""
         deletions = (self._delete(name, topic_id) for name, topic_id in _requested_topics(request))
         return {"responses": await asyncio.gather(*deletions)}  # concurrently, because each waits for uploads
 
@@ -137,7 +137,7 @@ class DeleteTopics:
         try:
             await self._topics.delete(topic)
         except TopicError as error:
-            return _delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, error.message)
+            return _delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, str(error))
         except (DiskFull, OSError) as error:
             log.error("cannot delete topic", extra={"topic": topic.name, "why": str(error)})
             return _delete_row(topic.name, topic_id, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
@@ -148,6 +148,25 @@ class DeleteTopics:
         if topic_id is not None:
             return self._partitions.topic_by_id(Uuid(topic_id.bytes))
         return None if name is None else self._partitions.topic(name)
+
+    async def create_partitions(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        """Add partitions to a topic. The partition count can never decrease."""
+        name_counts = Counter(requested.name for requested in request.topics)
+        rows = []
+        for requested in {requested.name: requested for requested in request.topics}.values():
+            code, message = ErrorCode.NONE, None
+            try:
+                if name_counts[requested.name] > 1:
+                    raise TopicError(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {requested.name}")
+                self._replicas.check(-1, [row.broker_ids for row in requested.assignments or ()])
+                await self._topics.add_partitions(requested.name, requested.count, check_only=request.validate_only)
+            except TopicError as error:
+                code, message = error.code, str(error)
+            except (DiskFull, OSError) as error:
+                log.error("cannot create partitions", extra={"topic": requested.name, "why": str(error)})
+                code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
+            rows.append({"name": requested.name, "error_code": code, "error_message": message})
+        return {"results": rows}
 
 
 async def delete_group_offsets(topic: Topic, delete_offsets: Callable[[str, Uuid], Awaitable[object]]) -> None:
@@ -188,32 +207,6 @@ def _create_error_row(name: str, code: ErrorCode, message: str) -> dict[str, obj
 
 def _delete_row(name: str | None, topic_id: UUID | None, code: ErrorCode, message: str | None) -> dict[str, object]:
     return {"name": name, "topic_id": topic_id, "error_code": code, "error_message": message}
-
-
-class CreatePartitions:
-    """Adds partitions to a topic. The partition count can never decrease."""
-
-    def __init__(self, topics: TopicManager, *, replicas: ReplicaPolicy) -> None:
-        self._topics = topics
-        self._replicas = replicas
-
-    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
-        name_counts = Counter(requested.name for requested in request.topics)
-        rows = []
-        for requested in {requested.name: requested for requested in request.topics}.values():
-            code, message = ErrorCode.NONE, None
-            try:
-                if name_counts[requested.name] > 1:
-                    raise TopicError(ErrorCode.INVALID_REQUEST, f"Duplicate topic name: {requested.name}")
-                self._replicas.check(-1, [row.broker_ids for row in requested.assignments or ()])
-                await self._topics.add_partitions(requested.name, requested.count, check_only=request.validate_only)
-            except TopicError as error:
-                code, message = error.code, error.message
-            except (DiskFull, OSError) as error:
-                log.error("cannot create partitions", extra={"topic": requested.name, "why": str(error)})
-                code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
-            rows.append({"name": requested.name, "error_code": code, "error_message": message})
-        return {"results": rows}
 
 
 # --- The DeleteRecords handler: moves log start offsets durably, then waits until the bucket has recorded them.

@@ -1,6 +1,6 @@
 """The broker's interfaces to its child processes, its coordinators and the write-ahead log."""
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -204,6 +204,7 @@ NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metad
 Fields = dict[str, object]
 """The fields of a response, for `wire.control.make_response`."""
 Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
+"""Takes a decoded request of any API except Produce and Fetch, and returns the fields of its response."""
 
 
 class ApiError(TierdError):
@@ -222,29 +223,6 @@ class TopicLayout(NamedTuple):
 
 
 LayoutLookup = Callable[[str], TopicLayout | None]
-
-
-class TopicLookup(Protocol):
-    """Read-only access to the broker's topic metadata."""
-
-    def topic_id(self, topic: str, partition: int) -> Uuid | None:
-        """Return the topic's id: NO_ID if it is read-only for lack of an id, None if the partition does not exist."""
-
-    def layout(self, topic: str) -> TopicLayout | None:
-        """Return the topic's id and partition count, or None if it does not exist."""
-
-    def names(self) -> Collection[str]:
-        """Return the names of all topics, including internal ones."""
-
-    def name_of(self, topic_id: Uuid) -> str | None:
-        """Return the name of the topic with this id, or None if there is none."""
-
-
-class CoordinatorLocator(Protocol):
-    """Finds the coordinator of a group (key type 0) or a transactional id (key type 1)."""
-
-    def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
-        """Return the coordinator's (node id, host, port) as advertised on *listener*, or None if there is none."""
 
 
 def group_by_topic[Topic: (str, Uuid)](pairs: Iterable[tuple[Topic, int]]) -> dict[Topic, list[int]]:

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tierd.base.clock_guard import ClockGuard
-from tierd.broker.common.ports import Fields, Handler, TopicLookup
+from tierd.broker.common.ports import Fields, Handler
 from tierd.broker.common.tasks import iter_yielding, wait_for_event
 from tierd.broker.groups.classic_group import ClassicGroup
 from tierd.broker.groups.classic_model import CONSUMER, Member, State
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.shard import CoordinatorNotAvailable, Shard
 from tierd.broker.security.acl_binding import GROUP_OPERATIONS, OPERATIONS_OMITTED
+from tierd.broker.topics.manager import TopicLookup
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.offset_records import CommitKey, OffsetCommit
 from tierd.protocol.primitives import RequestHeader

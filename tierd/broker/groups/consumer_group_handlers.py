@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.ports import ApiError, Fields, Handler, TopicLookup, group_by_topic
+from tierd.broker.common.ports import ApiError, Fields, Handler, group_by_topic
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.group import ConsumerGroup, check_pattern
 from tierd.broker.groups.consumer.state_machine import (
@@ -22,6 +22,7 @@ from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.shard import CoordinatorNotAvailable
 from tierd.broker.security.acl_binding import GROUP_OPERATIONS, OPERATIONS_OMITTED
+from tierd.broker.topics.manager import TopicLookup
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.ports import ApiError, LayoutLookup, TopicLookup
+from tierd.broker.common.ports import ApiError, LayoutLookup
 from tierd.broker.groups.classic_group import ClassicGroup
 from tierd.broker.groups.classic_model import (
     CONSUMER,
@@ -45,6 +45,7 @@ from tierd.broker.groups.consumer.state_machine import (
 from tierd.broker.groups.coordinator import GroupCoordinator, TimerQueue
 from tierd.broker.groups.log_replay import encode_group
 from tierd.broker.groups.shard import CoordinatorNotAvailable, GroupMemoryFull, Shard
+from tierd.broker.topics.manager import TopicLookup
 from tierd.protocol.codes import ErrorCode
 from tierd.protocol.offset_records import encode_group_key
 

@@ -10,12 +10,12 @@ import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
-from tierd.base.ids import NO_ID, Uuid
-from tierd.broker.common.ports import Handler, TopicLayout, partition_of
+from tierd.base.ids import Uuid
+from tierd.broker.common.ports import Handler, partition_of
 from tierd.broker.groups.classic_group import ClassicGroup
 from tierd.broker.groups.classic_model import Action, GroupLimits, GroupRecord, JoinRequest, Persist
 from tierd.broker.groups.consumer.group import ConsumerGroup
@@ -32,10 +32,8 @@ from tierd.broker.groups.shard import (
     offsets_bytes,
     offsets_growth_bytes,
 )
-from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.network.connection import CloseQuietly
-from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.topics.internal_topic import InternalTopic, LazyLoader, ReplayableLog, replay_partition
+from tierd.broker.topics.internal_topic import InternalTopic, LazyLoader, replay_partition
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.offset_records import CommitKey, encode_commit, encode_commit_key, encode_group_key
@@ -54,26 +52,6 @@ _MIN_RECORD_BYTES = 41
 """Minimum size of an offset commit record, excluding the group id."""
 
 
-class OffsetsLog(ReplayableLog, Protocol):
-    """The topic `__consumer_offsets`. Event loop thread only."""
-
-    @property
-    def max_batch_bytes(self) -> int:
-        """The topic's max.message.bytes."""
-
-    def count(self) -> int | None:
-        """Return the partition count, or None if the topic does not exist yet."""
-
-    async def ensure(self) -> int:
-        """Create the topic if necessary and return its partition count. May raise TierdError."""
-
-    def append(self, partition: int, batch: bytes) -> object:
-        """Append a batch with the durability of acks=all. Raise ProducerFenced for a stale epoch, or TierdError."""
-
-    def end(self, partition: int) -> int:
-        """Return the log end offset. May raise TierdError."""
-
-
 class GroupCoordinator:
     """The group coordinator: persists groups and offsets, and carries out the actions of the group state machines.
 
@@ -81,7 +59,7 @@ class GroupCoordinator:
     """
 
     def __init__(
-        self, offsets: OffsetsLog, clock: Clock, *, limits: GroupLimits | None = None, legacy_values: bool = False
+        self, offsets: InternalTopic, clock: Clock, *, limits: GroupLimits | None = None, legacy_values: bool = False
     ) -> None:
         """If *legacy_values* is set, write record versions that a ZooKeeper-mode Kafka can load."""
         self._legacy_values = legacy_values
@@ -457,7 +435,6 @@ class TimerQueue[Item]:
             self._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, self._on_due)
 
 
-# --- Adapters between the broker and the coordinators: topic lookup, coordinator lookup and waiting for fsync.
 def with_durable_appends(table: Mapping[ApiKey, Handler], topic: InternalTopic) -> dict[ApiKey, Handler]:
     """Wrap each handler so that it responds only once its appends are durable. A disk error closes the connection."""
 
@@ -473,38 +450,3 @@ def with_durable_appends(table: Mapping[ApiKey, Handler], topic: InternalTopic) 
         return handle
 
     return {key: wrap(handler) for key, handler in table.items()}
-
-
-class BrokerTopicLookup:
-    """Implements `TopicLookup` on the broker's partitions."""
-
-    def __init__(self, partitions: PartitionManager) -> None:
-        self._partitions = partitions
-
-    def topic_id(self, topic: str, partition: int) -> Uuid | None:
-        state = self._partitions.get(topic, partition)
-        if state is None:
-            return None
-        return state.id.topic_id if state.has_id else NO_ID
-
-    def layout(self, topic: str) -> TopicLayout | None:
-        entry = self._partitions.topic(topic)
-        return None if entry is None else TopicLayout(entry.id, entry.row.partitions)
-
-    def names(self) -> list[str]:
-        return [topic.name for topic in self._partitions.topics()]
-
-    def name_of(self, topic_id: Uuid) -> str | None:
-        entry = self._partitions.topic_by_id(topic_id)
-        return None if entry is None else entry.name
-
-
-class SingleNodeLocator:
-    """Implements `CoordinatorLocator`: this node coordinates every group and transactional id."""
-
-    def __init__(self, node_id: int, advertised: AdvertisedAddress) -> None:
-        self._node_id = node_id
-        self._advertised = advertised
-
-    def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
-        return (self._node_id, *self._advertised(listener))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
 
-from tierd.broker.common.ports import CoordinatorLocator, Fields, Handler, TopicLookup
+from tierd.broker.common.ports import Fields, Handler
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.classic_group import ClassicGroup
 from tierd.broker.groups.classic_model import JoinRequest, JoinResult, SyncRequest, SyncResult
@@ -15,7 +15,8 @@ from tierd.broker.groups.consumer_group_manager import ClassicMemberAdapter
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_handlers import OffsetHandlers, TxnOffsetCommitHandler
 from tierd.broker.groups.shard import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge, Shard
-from tierd.broker.transactions.ports import TransactionVerifier
+from tierd.broker.topics.manager import TopicLookup
+from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 
@@ -40,15 +41,16 @@ class GroupHandlers:
         self,
         coordinator: GroupCoordinator,
         topics: TopicLookup,
-        nodes: CoordinatorLocator,
+        locate_node: Callable[[str], tuple[int, str, int]],
         *,
-        verifier: TransactionVerifier,
+        verifier: TransactionCoordinator,
         classic_members: ClassicMemberAdapter,
         topic_filter: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
         new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
     ) -> None:
+        """*locate_node* returns this node's id, host and port as advertised on a listener."""
         self._coordinator = coordinator
-        self._nodes = nodes
+        self._locate_node = locate_node
         self._new_id = new_id
         self._classic_members = classic_members
         self._topic_filter = topic_filter
@@ -86,10 +88,9 @@ class GroupHandlers:
         # The disk that has lost offsets has lost the state of transactions too, so their producers will be fenced.
         groups = self._coordinator
         is_outdated = groups.is_outdated(key) if key_type == _GROUP else groups.outdated_partitions
-        node = self._nodes.coordinator(key_type, key, listener)
-        if node is None or is_outdated:
+        if is_outdated:
             return _no_coordinator(ErrorCode.COORDINATOR_NOT_AVAILABLE, "no coordinator is available")
-        node_id, host, port = node
+        node_id, host, port = self._locate_node(listener)
         return {"error_code": ErrorCode.NONE, "error_message": "", "node_id": node_id, "host": host, "port": port}
 
     async def join_group(self, header: RequestHeader, request: Any) -> Fields:

@@ -13,9 +13,9 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.common.ports import CutDemands, CutListener
 from tierd.broker.common.tasks import ClaimedStore, PeriodicBackup
-from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
+from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.shard import Commits, CoordinatorNotAvailable, Shard
-from tierd.broker.topics.internal_topic import iter_checked_records
+from tierd.broker.topics.internal_topic import InternalTopic, iter_checked_records
 from tierd.protocol.offset_records import CommitKey, OffsetCommit, decode_key
 from tierd.remote.format.failures import Failure, Operation
 from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, encode_groups
@@ -43,7 +43,7 @@ class OffsetBackup(PeriodicBackup):
     def __init__(
         self,
         coordinator: GroupCoordinator,
-        offsets: OffsetsLog,
+        offsets: InternalTopic,
         tier: OffsetBackupStore,
         every_ms: int,
         list_log_ends: Callable[[], Mapping[PartitionId, int]] = dict,
@@ -133,7 +133,10 @@ class OffsetChanges(CutListener):
     """Create it before the first commit. *list_log_ends* returns those of `__consumer_offsets`."""
 
     def __init__(
-        self, coordinator: GroupCoordinator, offsets: OffsetsLog, list_log_ends: Callable[[], Mapping[PartitionId, int]]
+        self,
+        coordinator: GroupCoordinator,
+        offsets: InternalTopic,
+        list_log_ends: Callable[[], Mapping[PartitionId, int]],
     ) -> None:
         self._coordinator = coordinator
         self._offsets = offsets
@@ -270,7 +273,7 @@ class BackupMerge:
     """Applies a backup to partitions of `__consumer_offsets` that are older than it, before clients connect."""
 
     coordinator: GroupCoordinator
-    offsets: OffsetsLog
+    offsets: InternalTopic
     end_of: EndOffsetLookup
     taken_ms: int
     is_same_log: bool
@@ -323,7 +326,7 @@ class TransactionalReset:
     """Resets the groups of producers whose records were discarded to a backup, so that they repeat that input."""
 
     coordinator: GroupCoordinator
-    offsets: OffsetsLog
+    offsets: InternalTopic
     end_of: EndOffsetLookup
     producer_ids: Collection[int]
 
@@ -371,7 +374,7 @@ class _CommitRecord(NamedTuple):
     """None outside a transaction."""
 
 
-async def _read_commit_records(offsets: OffsetsLog, index: int) -> AsyncIterator[_CommitRecord]:
+async def _read_commit_records(offsets: InternalTopic, index: int) -> AsyncIterator[_CommitRecord]:
     where = f"partition {index} of the offsets topic"
     async for chunk in offsets.replay(index):
         for header, record in iter_checked_records(chunk, where):

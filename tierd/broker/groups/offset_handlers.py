@@ -11,7 +11,7 @@ from kio.index import load_request_schema
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.ports import NO_OFFSET, Fields, TopicLookup, group_by_topic
+from tierd.broker.common.ports import NO_OFFSET, Fields, group_by_topic
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.state_machine import TopicIdPartition
 from tierd.broker.groups.coordinator import GroupCoordinator
@@ -26,8 +26,10 @@ from tierd.broker.groups.shard import (
     supersedes,
 )
 from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.topics.manager import TopicLookup
+from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.handlers import translate_error
-from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
+from tierd.broker.transactions.ports import VerificationQuery
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.generic_codec import field_specs
@@ -396,7 +398,9 @@ _IMPLICIT_ADD_VERSION = 5
 
 
 class TxnOffsetCommitHandler:
-    def __init__(self, coordinator: GroupCoordinator, offsets: OffsetHandlers, verifier: TransactionVerifier) -> None:
+    def __init__(
+        self, coordinator: GroupCoordinator, offsets: OffsetHandlers, verifier: TransactionCoordinator
+    ) -> None:
         self._coordinator = coordinator
         self._offsets = offsets
         self._store = TransactionalOffsets(coordinator)

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, Uuid
@@ -156,13 +156,6 @@ Commits = Mapping[tuple[str, int], OffsetCommit]
 """Committed offsets by (topic, partition)."""
 
 
-class MeasuredGroup(Protocol):
-    counted_bytes: int
-    """The bytes currently charged to the group."""
-
-    def held_bytes(self) -> int: ...
-
-
 class GroupMemory:
     """Enforces tierd.groups.memory.bytes across all groups. Event loop thread only."""
 
@@ -188,7 +181,7 @@ class GroupMemory:
         self.reserve(more_bytes, group_id)
         self.held_bytes -= more_bytes
 
-    def recount(self, group: MeasuredGroup) -> None:
+    def recount(self, group: ClassicGroup | ConsumerGroup) -> None:
         """Update the memory counted for *group* to its current estimate, for example after members have left."""
         now_bytes = group.held_bytes()
         self.held_bytes += now_bytes - group.counted_bytes

@@ -8,7 +8,6 @@ because the job depends on transaction markers that a power failure could otherw
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any
 
 from tierd.base.clock import Clock
@@ -21,6 +20,7 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.group_commit import LogFlusher
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.config.model import CleanerSettings
 from tierd.remote.format.views import ClaimState, RemotePartition
 from tierd.storage.compaction.job import CleanedGroup, CleanPlan
 from tierd.storage.errors import RepairInProgress, StorageFailed
@@ -37,16 +37,6 @@ _TRANSIENT_BACKOFF_MS = 30_000
 """The same, if the bucket was unreachable or a segment was being repaired."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CleanerLimits:
-    memory_bytes: int
-    """For the offset map."""
-    reserve_bytes: int
-    """Disk space that cleaning leaves free."""
-    backoff_ms: int
-    """Delay between scans when no partition needs cleaning."""
-
-
 class LogCleaner:
     """Runs compactions. *changed* is called when a partition's checkpoint is outdated. Event loop thread only."""
 
@@ -58,11 +48,13 @@ class LogCleaner:
         tier: RemoteTier | None,
         clock: Clock,
         counters: Counters,
-        limits: CleanerLimits,
+        settings: CleanerSettings,
         *,
+        reserve_bytes: int,
         clock_guard: ClockGuard,
         changed: Callable[[Partition], None],
     ) -> None:
+        """*reserve_bytes* is the disk space that cleaning leaves free."""
         self._partitions = partitions
         self._worker = worker
         self._flusher = flusher
@@ -70,7 +62,8 @@ class LogCleaner:
         self._clock = clock
         self._clock_guard = clock_guard
         self._counters = counters
-        self._limits = limits
+        self._settings = settings
+        self._reserve_bytes = reserve_bytes
         self._changed = changed
         self._stopped = asyncio.Event()
         self._stop_task: asyncio.Future[Any] | None = None
@@ -94,7 +87,7 @@ class LogCleaner:
                 if partition is not None:
                     await self._clean(partition)
                 else:
-                    await asyncio.wait({stop_task}, timeout=self._limits.backoff_ms / 1000)
+                    await asyncio.wait({stop_task}, timeout=self._settings.backoff_ms / 1000)
         finally:
             stop_task.cancel()
             await self._worker.close()
@@ -185,8 +178,8 @@ class LogCleaner:
             plan,
             now_ms=verdict.now_ms,
             keep_deletes=has_remote_records or not may_expire_deletes,
-            memory_bytes=self._limits.memory_bytes,
-            reserve_bytes=self._limits.reserve_bytes,
+            memory_bytes=self._settings.memory_bytes,
+            reserve_bytes=self._reserve_bytes,
         )
         is_durable = await self._flusher.flush_to_end(partition)
         if partition.is_gone:

@@ -2,7 +2,7 @@
 
 The log is copied to a `-future` directory in the target until the copy has nearly caught up. The remainder is copied on
 the event loop, so that no append can intervene. Then the copy is renamed, the log switches to it, and the old directory
-is removed. At every step the topic database (the registry) records which copy is authoritative (see `move_recovery`),
+is removed. At every step the topic database (the registry) records which copy is authoritative (see `data_dirs.py`),
 so a crash leaves one complete copy. Remote segments are keyed by topic id and do not move.
 """
 
@@ -17,14 +17,15 @@ from uuid import UUID
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import Handler, RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks, iter_yielding
 from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import MoveRow
-from tierd.protocol.codes import ErrorCode
+from tierd.config.model import Settings
+from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.protocol.primitives import RequestHeader
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format import file_names
@@ -71,13 +72,12 @@ class LogDirMover:
         self.idle = asyncio.Event()
         """Set while no move is in progress or queued."""
         self.idle.set()
-        self._queue: asyncio.Queue[Move] = asyncio.Queue()
+        self._queue: asyncio.Queue[Move | None] = asyncio.Queue()
         self._thread = ThreadPoolExecutor(1, "move")
         self._registry_lock = asyncio.Lock()
         """Held from deciding on a change to a move's registry row until it is written."""
         self._tasks = BackgroundTasks()
         self._stopping = False
-        self._stopped = asyncio.Event()
 
     def __iter__(self) -> Iterator[Move]:
         return iter(list(self._moves.values()))
@@ -129,7 +129,7 @@ class LogDirMover:
     async def run(self) -> None:
         """Run queued moves until `stop` is called. Unfinished moves restart at the next startup."""
         try:
-            while (move := await self._next()) is not None:
+            while (move := await self._queue.get()) is not None and not self._stopping:
                 if not move.cancelled:
                     await self._move(move)
         finally:
@@ -138,17 +138,7 @@ class LogDirMover:
 
     def stop(self) -> None:
         self._stopping = True
-        self._stopped.set()
-
-    async def _next(self) -> Move | None:
-        waiting = asyncio.ensure_future(self._queue.get())
-        stopped = asyncio.ensure_future(self._stopped.wait())
-        await asyncio.wait({waiting, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if not self._stopping:
-            return waiting.result()
-        waiting.cancel()
-        return None
+        self._queue.put_nowait(None)  # wakes `run`
 
     def _should_abort(self, move: Move) -> bool:
         """Return whether there is no point in continuing. The copy thread calls this too."""
@@ -256,15 +246,23 @@ Row = dict[str, object]
 _MOVES_PER_YIELD = 16
 
 
-class DescribeLogDirs:
-    """Lists the partitions of each data directory. Sizes are local, or local plus remote if *with_remote* is set."""
-
-    def __init__(self, partitions: PartitionManager, moves: LogDirMover, *, with_remote: bool) -> None:
+class LogDirHandlers:
+    def __init__(self, partitions: PartitionManager, moves: LogDirMover, settings: Settings) -> None:
         self._partitions = partitions
         self._moves = moves
-        self._with_remote = with_remote
+        self._with_remote = settings.log_dirs_with_remote
+        self._node_id = settings.node_id
 
-    async def __call__(self, header: RequestHeader, request: Any) -> Row:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {
+            ApiKey.DESCRIBE_LOG_DIRS: self.describe,
+            ApiKey.ALTER_REPLICA_LOG_DIRS: self.alter,
+            ApiKey.ALTER_PARTITION_REASSIGNMENTS: self.alter_reassignments,
+            ApiKey.LIST_PARTITION_REASSIGNMENTS: self.list_reassignments,
+        }
+
+    async def describe(self, header: RequestHeader, request: Any) -> Row:
+        """List the partitions of each data directory. Sizes are local, unless a setting adds the remote ones."""
         wanted = None if request.topics is None else {row.topic: set(row.partitions) for row in request.topics}
         rows: dict[DataDir, dict[str, list[Row]]] = {data_dir: {} for data_dir in self._partitions.data_dirs}
         for partition in (*self._partitions, *self._partitions.read_only):
@@ -289,38 +287,8 @@ class DescribeLogDirs:
             row = _row(partition, move.copied_bytes, max(lag, 0), future=True)
             rows[move.target].setdefault(partition.name.topic, []).append(row)
 
-
-def _row(partition: Partition, size_bytes: int, lag: int, *, future: bool) -> Row:
-    return {
-        "partition_index": partition.name.partition,
-        "partition_size": size_bytes,
-        "offset_lag": lag,
-        "is_future_key": future,
-    }
-
-
-def _directory(data_dir: DataDir, topics: Mapping[str, list[Row]]) -> Row:
-    space = data_dir.space()
-    total_bytes, usable_bytes = space or (-1, -1)
-    topic_rows = [{"name": topic, "partitions": partitions} for topic, partitions in sorted(topics.items())]
-    return {
-        "error_code": ErrorCode.KAFKA_STORAGE_ERROR if space is None else ErrorCode.NONE,
-        "log_dir": str(data_dir.path),
-        "topics": () if space is None else topic_rows,
-        "total_bytes": total_bytes,
-        "usable_bytes": usable_bytes,
-        "is_cordoned": False,
-    }
-
-
-class AlterReplicaLogDirs:
-    """Starts moves between data directories, and responds without waiting for them."""
-
-    def __init__(self, partitions: PartitionManager, moves: LogDirMover) -> None:
-        self._partitions = partitions
-        self._moves = moves
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Row:
+    async def alter(self, header: RequestHeader, request: Any) -> Row:
+        """Start moves between data directories, and respond without waiting for them."""
         results: dict[str, list[Row]] = {}
         requested = [
             (entry.path, topic.name, n) for entry in request.dirs for topic in entry.topics for n in topic.partitions
@@ -347,17 +315,9 @@ class AlterReplicaLogDirs:
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.NONE
 
-
-class AlterPartitionReassignments:
-    """Handles AlterPartitionReassignments. There is only one node, so an assignment to it changes nothing and any other
-    is rejected."""
-
-    def __init__(self, partitions: PartitionManager, node_id: int) -> None:
-        self._partitions = partitions
-        self._node_id = node_id
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Row:
-        topics = [{"name": topic.name, "partitions": list(self._rows(topic))} for topic in request.topics]
+    async def alter_reassignments(self, header: RequestHeader, request: Any) -> Row:
+        """There is only one node, so an assignment to it changes nothing and any other is rejected."""
+        topics = [{"name": topic.name, "partitions": list(self._reassignment_rows(topic))} for topic in request.topics]
         return {
             "error_code": 0,
             "error_message": None,
@@ -365,7 +325,7 @@ class AlterPartitionReassignments:
             "responses": topics,
         }
 
-    def _rows(self, requested: Any) -> Iterator[Row]:
+    def _reassignment_rows(self, requested: Any) -> Iterator[Row]:
         topic = self._partitions.topic(requested.name)
         for row in requested.partitions:
             code, message = ErrorCode.NONE, None
@@ -377,9 +337,29 @@ class AlterPartitionReassignments:
                 code, message = ErrorCode.INVALID_REPLICA_ASSIGNMENT, f"Replicas can only be on node {self._node_id}."
             yield {"partition_index": row.partition_index, "error_code": code, "error_message": message}
 
-
-class ListPartitionReassignments:
-    """Handles ListPartitionReassignments. The list is always empty, because partitions never move to another node."""
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Row:
+    async def list_reassignments(self, header: RequestHeader, request: Any) -> Row:
+        """The list is always empty, because partitions never move to another node."""
         return {"error_code": 0, "error_message": None, "topics": ()}
+
+
+def _row(partition: Partition, size_bytes: int, lag: int, *, future: bool) -> Row:
+    return {
+        "partition_index": partition.name.partition,
+        "partition_size": size_bytes,
+        "offset_lag": lag,
+        "is_future_key": future,
+    }
+
+
+def _directory(data_dir: DataDir, topics: Mapping[str, list[Row]]) -> Row:
+    space = data_dir.space()
+    total_bytes, usable_bytes = space or (-1, -1)
+    topic_rows = [{"name": topic, "partitions": partitions} for topic, partitions in sorted(topics.items())]
+    return {
+        "error_code": ErrorCode.KAFKA_STORAGE_ERROR if space is None else ErrorCode.NONE,
+        "log_dir": str(data_dir.path),
+        "topics": () if space is None else topic_rows,
+        "total_bytes": total_bytes,
+        "usable_bytes": usable_bytes,
+        "is_cordoned": False,
+    }

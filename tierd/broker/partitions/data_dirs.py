@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ class OfflinePartitions:
         self._offline: dict[PartitionId, OfflinePartition] = {}
         self._placements: dict[PartitionId, str] = {}
         self._hidden: dict[PartitionId, DataDir] = {}
+        """The authoritative, offline directory of each partition whose other copy may be stale, and is not served."""
         self.unfinished: list[tuple[PartitionId, DataDir]] = []
         """The partition and target of each move to restart. Set by `recover_moves`."""
 
@@ -53,10 +54,41 @@ class OfflinePartitions:
 
     def recover_moves(self) -> None:
         """Finish or undo interrupted moves. Raise OSError, or StartRefused if a partition is in two directories."""
-        recovery = recover_interrupted_moves(self._registry, self._data_dirs)
-        self._hidden, self.unfinished = recovery.hidden, recovery.to_restart
+        for row in self._registry.moves():
+            source, target = self._data_dirs.by_id(row.source), self._data_dirs.by_id(row.target)
+            if source is None or target is None:
+                log.warning("dropping a move whose data directory is no longer configured", extra={"move": str(row)})
+                self._registry.end_move(row.part)
+            else:
+                self._recover_move(row, source, target)
         check_duplicate_partitions(self._data_dirs)
         self._placements = self._registry.placements()
+
+    def _recover_move(self, row: MoveRow, source: DataDir, target: DataDir) -> None:
+        """Keep only the authoritative copy: the source, until `swapped` is set and the target's copy is renamed."""
+        in_source, in_target = _find(source, row.part), _find(target, row.part)
+        log.info("recovering a move", extra={"partition": row.folder, "from": source.path, "to": target.path})
+        both_online = source.online and target.online
+        if row.swapped and (in_target is not None or not target.online):
+            self._keep_only(row.part, target, source, in_source)
+        elif source.online and in_source is None and in_target is not None:
+            log.warning("the source of a move is missing; using the target copy", extra={"partition": in_target})
+        else:
+            self._keep_only(row.part, source, target, in_target)
+            if both_online and target.directory is not None:
+                target.directory.discard(_name(row), row.folder)
+                if in_source is not None:
+                    self.unfinished.append((row.part, target))
+        if both_online:
+            self._registry.end_move(row.part)
+
+    def _keep_only(self, part: PartitionId, kept: DataDir, other: DataDir, copy: TopicPartition | None) -> None:
+        """Delete the *copy* in *other*. If the directory *kept* is offline, mark the partition offline instead."""
+        if not kept.online:
+            self._hidden[part] = kept
+        elif copy is not None and other.directory is not None:
+            log.warning("deleting the stale copy of a move", extra={"partition": copy, "in": other.path})
+            other.directory.remove(copy)
 
     def is_authoritative(self, part: PartitionId) -> bool:
         """Return False for a copy that may be stale because the other copy is in an offline directory."""
@@ -120,61 +152,6 @@ class OfflinePartitions:
                 data_dir.directory.health.on_failure = None
 
 
-# --- Decides at startup which copy of a partition is authoritative after an interrupted move between data directories.
-# The move's row in the topic database decides. The source is authoritative until `swapped` is set and the target's copy
-# has been renamed; the other copy is deleted. A copy is not served if the other is in an offline directory, as it may
-# be stale.
-@dataclass(slots=True)
-class MoveRecovery:
-    """What remains to be done about the interrupted moves."""
-
-    to_restart: list[tuple[PartitionId, DataDir]] = field(default_factory=list)
-    """The partition and target of each move to restart."""
-    hidden: dict[PartitionId, DataDir] = field(default_factory=dict)
-    """Partitions that must not be served although a copy exists, each with its authoritative, offline directory."""
-
-
-def recover_interrupted_moves(registry: Registry, data_dirs: DataDirs) -> MoveRecovery:
-    """Finish or undo each move that the registry lists. Raise OSError."""
-    recovery = MoveRecovery()
-    for row in registry.moves():
-        source, target = data_dirs.by_id(row.source), data_dirs.by_id(row.target)
-        if source is None or target is None:
-            log.warning("dropping a move whose data directory is no longer configured", extra={"move": str(row)})
-            registry.end_move(row.part)
-        else:
-            _recover_move(registry, row, source, target, recovery)
-    return recovery
-
-
-def _recover_move(registry: Registry, row: MoveRow, source: DataDir, target: DataDir, recovery: MoveRecovery) -> None:
-    in_source, in_target = _find(source, row.part), _find(target, row.part)
-    log.info("recovering a move", extra={"partition": row.folder, "from": source.path, "to": target.path})
-    both_online = source.online and target.online
-    if row.swapped and (in_target is not None or not target.online):
-        _keep_only(target, source, in_source, row, recovery)
-    elif source.online and in_source is None and in_target is not None:
-        log.warning("the source of a move is missing; using the target copy", extra={"partition": in_target})
-    else:
-        _keep_only(source, target, in_target, row, recovery)
-        if both_online and target.directory is not None:
-            target.directory.discard(_name(row), row.folder)
-            if in_source is not None:
-                recovery.to_restart.append((row.part, target))
-    if both_online:
-        registry.end_move(row.part)
-
-
-def _keep_only(
-    authoritative: DataDir, other: DataDir, copy: TopicPartition | None, row: MoveRow, recovery: MoveRecovery
-) -> None:
-    """Delete the *copy* in *other*. If the authoritative directory is offline, mark the partition offline instead."""
-    if not authoritative.online:
-        recovery.hidden[row.part] = authoritative
-    elif copy is not None:
-        _drop(other, copy)
-
-
 def _find(data_dir: DataDir, part: PartitionId) -> TopicPartition | None:
     if data_dir.directory is None or not data_dir.online:
         return None
@@ -182,12 +159,6 @@ def _find(data_dir: DataDir, part: PartitionId) -> TopicPartition | None:
         if name.partition == part.partition and found.topic_id == part.topic_id:
             return name
     return None
-
-
-def _drop(data_dir: DataDir, name: TopicPartition | None) -> None:
-    if name is not None and data_dir.directory is not None:
-        log.warning("deleting the stale copy of a move", extra={"partition": name, "in": data_dir.path})
-        data_dir.directory.remove(name)
 
 
 def _name(row: MoveRow) -> TopicPartition:

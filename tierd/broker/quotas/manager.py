@@ -13,8 +13,7 @@ from typing import Any, Final
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.session import Session
-from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.common.ports import ApiError, Fields
+from tierd.broker.common.ports import ApiError, Fields, Handler
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.registry import Registry
 from tierd.protocol.codes import ApiKey, ErrorCode
@@ -338,7 +337,7 @@ class QuotaHandlers:
     def __init__(self, quotas: ClientQuotaManager) -> None:
         self._quotas = quotas
 
-    def table(self) -> dict[ApiKey, ControlHandler]:
+    def table(self) -> dict[ApiKey, Handler]:
         return {ApiKey.DESCRIBE_CLIENT_QUOTAS: self.describe, ApiKey.ALTER_CLIENT_QUOTAS: self.alter}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:

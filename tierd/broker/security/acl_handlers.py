@@ -8,8 +8,7 @@ from typing import Any, Final, Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
-from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.common.ports import Fields
+from tierd.broker.common.ports import Fields, Handler
 from tierd.broker.common.tasks import ClaimedStore, PeriodicBackup
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.security.acl_binding import AclBinding, AclFilter
@@ -32,7 +31,7 @@ class AclHandlers:
     def __init__(self, authorizer: Authorizer | None) -> None:
         self._authorizer = authorizer
 
-    def table(self) -> dict[ApiKey, ControlHandler]:
+    def table(self) -> dict[ApiKey, Handler]:
         return {ApiKey.DESCRIBE_ACLS: self.describe, ApiKey.CREATE_ACLS: self.create, ApiKey.DELETE_ACLS: self.delete}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:

@@ -1,6 +1,6 @@
 """Authorization checks for the cluster-level APIs, for Produce, and for read-only mode."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from tierd.base.ids import TopicPartition
@@ -30,45 +30,38 @@ def table() -> dict[ApiKey, ApiCheck]:
     describe, alter = Operation.DESCRIBE, Operation.ALTER
     return {
         ApiKey.DESCRIBE_CLUSTER: describe_cluster,
-        ApiKey.DESCRIBE_QUORUM: require_cluster(describe, _DENIED),
-        ApiKey.DESCRIBE_LOG_DIRS: require_cluster(describe, {"error_code": CLUSTER_DENIED, "results": ()}),
-        ApiKey.ALTER_REPLICA_LOG_DIRS: alter_replica_log_dirs,
-        ApiKey.ALTER_PARTITION_REASSIGNMENTS: alter_reassignments,
-        ApiKey.ELECT_LEADERS: elect_leaders,
+        ApiKey.DESCRIBE_QUORUM: require_cluster(describe),
+        ApiKey.DESCRIBE_LOG_DIRS: require_cluster(describe, lambda _: {"error_code": CLUSTER_DENIED, "results": ()}),
+        ApiKey.ALTER_REPLICA_LOG_DIRS: require_cluster(alter, _deny_moves),
+        ApiKey.ALTER_PARTITION_REASSIGNMENTS: require_cluster(alter, _deny_reassignments),
+        ApiKey.ELECT_LEADERS: require_cluster(alter, _deny_elections),
         ApiKey.LIST_CONFIG_RESOURCES: require_cluster(
-            Operation.DESCRIBE_CONFIGS, {"error_code": CLUSTER_DENIED, "config_resources": ()}
+            Operation.DESCRIBE_CONFIGS, lambda _: {"error_code": CLUSTER_DENIED, "config_resources": ()}
         ),
-        ApiKey.LIST_PARTITION_REASSIGNMENTS: require_cluster(describe, _DENIED),
-        ApiKey.DESCRIBE_CLIENT_QUOTAS: require_cluster(Operation.DESCRIBE_CONFIGS, {**_DENIED, "entries": None}),
-        ApiKey.ALTER_CLIENT_QUOTAS: alter_quotas,
-        ApiKey.DESCRIBE_ACLS: require_cluster(describe, _DENIED),
-        ApiKey.CREATE_ACLS: require_cluster_per_row(alter, "creations", "results"),
-        ApiKey.DELETE_ACLS: require_cluster_per_row(alter, "filters", "filter_results"),
+        ApiKey.LIST_PARTITION_REASSIGNMENTS: require_cluster(describe),
+        ApiKey.DESCRIBE_CLIENT_QUOTAS: require_cluster(
+            Operation.DESCRIBE_CONFIGS, lambda _: {**_DENIED, "entries": None}
+        ),
+        ApiKey.ALTER_CLIENT_QUOTAS: require_cluster(Operation.ALTER_CONFIGS, _deny_quota_changes),
+        ApiKey.DESCRIBE_ACLS: require_cluster(describe),
+        ApiKey.CREATE_ACLS: require_cluster(alter, lambda request: {"results": [_DENIED] * len(request.creations)}),
+        ApiKey.DELETE_ACLS: require_cluster(
+            alter, lambda request: {"filter_results": [_DENIED] * len(request.filters)}
+        ),
         ApiKey.SASL_HANDSHAKE: allow_all,
         ApiKey.SASL_AUTHENTICATE: allow_all,
         ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: require_cluster(
-            describe, {**_DENIED, "results": [{"user": "", **_DENIED}]}
+            describe, lambda _: {**_DENIED, "results": [{"user": "", **_DENIED}]}
         ),
-        ApiKey.ALTER_USER_SCRAM_CREDENTIALS: alter_users,
+        ApiKey.ALTER_USER_SCRAM_CREDENTIALS: require_cluster(alter, _deny_user_changes),
     }
 
 
-def require_cluster(operation: Operation, denial: Fields) -> ApiCheck:
-    """Return a check that requires *operation* on the cluster, and otherwise responds with *denial*."""
+def require_cluster(operation: Operation, deny: Callable[[Any], Fields] = lambda request: _DENIED) -> ApiCheck:
+    """Return a check that requires *operation* on the cluster, and otherwise responds with `deny(request)`."""
 
     async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-        return await proceed(request) if auth.cluster(operation) else denial
-
-    return check
-
-
-def require_cluster_per_row(operation: Operation, request_field: str, response_field: str) -> ApiCheck:
-    """Like `require_cluster`, but deny with one row in *response_field* for each row in *request_field*."""
-
-    async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-        if auth.cluster(operation):
-            return await proceed(request)
-        return {response_field: [_DENIED] * len(getattr(request, request_field))}
+        return await proceed(request) if auth.cluster(operation) else deny(request)
 
     return check
 
@@ -77,9 +70,7 @@ async def allow_all(auth: RequestAuth, request: Any, proceed: Proceed) -> Respon
     return await proceed(request)
 
 
-async def alter_users(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    if auth.cluster(Operation.ALTER):
-        return await proceed(request)
+def _deny_user_changes(request: Any) -> Fields:
     users = dict.fromkeys(row.name for row in (*request.deletions, *request.upsertions))
     return {"results": [{"user": user, **_DENIED} for user in users]}
 
@@ -92,9 +83,7 @@ async def describe_cluster(auth: RequestAuth, request: Any, proceed: Proceed) ->
     return {**response, "cluster_authorized_operations": cluster_operations(auth)}
 
 
-async def alter_replica_log_dirs(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    if auth.cluster(Operation.ALTER):
-        return await proceed(request)
+def _deny_moves(request: Any) -> Fields:
     results: dict[str, list[Fields]] = {}
     for log_dir in request.dirs:
         for topic in log_dir.topics:
@@ -103,9 +92,7 @@ async def alter_replica_log_dirs(auth: RequestAuth, request: Any, proceed: Proce
     return {"results": [{"topic_name": topic, "partitions": rows} for topic, rows in results.items()]}
 
 
-async def elect_leaders(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    if auth.cluster(Operation.ALTER):
-        return await proceed(request)
+def _deny_elections(request: Any) -> Fields:
     rows = [
         {"topic": row.topic, "partition_result": [{"partition_id": n, **_DENIED} for n in row.partitions]}
         for row in request.topic_partitions or ()
@@ -113,16 +100,12 @@ async def elect_leaders(auth: RequestAuth, request: Any, proceed: Proceed) -> Re
     return {"error_code": CLUSTER_DENIED, "replica_election_results": rows}
 
 
-async def alter_reassignments(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    if auth.cluster(Operation.ALTER):
-        return await proceed(request)
+def _deny_reassignments(request: Any) -> Fields:
     rows = [denied_rows(topic, CLUSTER_DENIED) for topic in request.topics]
     return {**_DENIED, "responses": rows}
 
 
-async def alter_quotas(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    if auth.cluster(Operation.ALTER_CONFIGS):
-        return await proceed(request)
+def _deny_quota_changes(request: Any) -> Fields:
     entities = [
         [{"entity_type": row.entity_type, "entity_name": row.entity_name} for row in entry.entity]
         for entry in request.entries

@@ -62,16 +62,18 @@ class InternalTopic:
         return (TopicSettings() if topic is None else topic.settings).max_message_bytes
 
     def count(self) -> int | None:
+        """Return the partition count, or None if the topic does not exist yet."""
         topic = self._partitions.topic(self.name)
         return None if topic is None else topic.row.partitions
 
     async def ensure(self) -> int:
+        """Create the topic if necessary and return its partition count. May raise TierdError."""
         return (await self._topics.ensure(self.name, self._default_partitions)).row.partitions
 
     def append(self, partition: int, batch: bytes, *, durable: bool = False) -> asyncio.Future[None] | None:
         """Append one batch. Return a future to await if the topic's flush settings or *durable* require an fsync.
 
-        Raise TierdError if the append fails.
+        Raise ProducerFenced for a stale epoch, or another TierdError if the append fails.
         """
         target = self._get(partition)
         target.log.append(memoryview(bytearray(batch)), now_ms=self._clock.now_ms(), internal=True)
@@ -203,16 +205,6 @@ _BACKOFF: Final = Backoff(100, 60_000)
 """Between attempts to load a partition, which may be large."""
 
 
-class ReplayableLog(Protocol):
-    """The read side of an internal topic. Event loop thread only."""
-
-    def replay(self, partition: int) -> AsyncIterator[bytes]:
-        """Yield all batches of the partition, in chunks of about 1 MiB. Raise TierdError or OSError."""
-
-    def report_load_errors(self, partition: int, errors: Iterable[str]) -> None:
-        """Set the partition's load errors, which the problem list shows. An empty list clears them."""
-
-
 class Replay(Protocol):
     """Rebuilds coordinator state from the batches of one partition."""
 
@@ -224,7 +216,7 @@ class Replay(Protocol):
         """Apply a chunk of batches. Runs in a thread. Raise CorruptRecords."""
 
 
-async def replay_partition(log: ReplayableLog, partition: int, replay: Replay, what: str) -> None:
+async def replay_partition(log: InternalTopic, partition: int, replay: Replay, what: str) -> None:
     """Feed a partition to *replay* and report its load errors. *what* names its contents. Read errors propagate."""
     try:
         async for chunk in log.replay(partition):

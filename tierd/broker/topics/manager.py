@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
-from tierd.base.ids import Uuid
-from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.base.ids import NO_ID, Uuid
+from tierd.broker.common.ports import ApiError, RemoteTier, TopicLayout, is_fenced
 from tierd.broker.maintenance.housekeeping import DeletionUploader
 from tierd.broker.partitions.bucket_commit import try_probe
 from tierd.broker.partitions.manager import PartitionManager, Topic
@@ -36,13 +36,8 @@ _CREATE_BATCH = 64
 _NAME_CHECK_S = 10
 
 
-class TopicError(TierdError):
-    """A topic operation was rejected. *code* is the error code for the client."""
-
-    def __init__(self, code: ErrorCode, message: str) -> None:
-        super().__init__(message)
-        self.code = code
-        self.message = message
+class TopicError(ApiError):
+    """A topic operation was rejected."""
 
 
 class TopicManager:
@@ -61,7 +56,7 @@ class TopicManager:
         """At startup, report all topics and all unconfirmed deletions to the tierer."""
         registry = self._partitions.registry
         for topic in self._partitions.topics():
-            self._report(topic)
+            topic.notify_tierer(self._tier)
         for row in await self._changes.in_thread(registry.deleted):
             await self._report_deleted(row)
 
@@ -146,13 +141,13 @@ class TopicManager:
                 await self._create_partitions(topic, range(partitions))
             except DiskFull, OSError:
                 if topic_id is not None:
-                    self._report(topic)
+                    topic.notify_tierer(self._tier)
                     raise
                 await self._remove(topic)
                 await self._changes.in_thread(registry.mark_deleted, row.id, self._clock.now_ms())
                 await self._changes.in_thread(registry.forget, row.id)
                 raise
-            self._report(topic)
+            topic.notify_tierer(self._tier)
             log.info("topic created", extra={"topic": name, "topic_id": str(row.id), "partitions": partitions})
             return topic
 
@@ -271,7 +266,7 @@ class TopicManager:
             await self._changes.in_thread(self._partitions.registry.set_partitions, topic.id, partitions)
             topic.row = replace(topic.row, partitions=partitions)
             await self._create_partitions(topic, numbers)
-            self._report(topic)
+            topic.notify_tierer(self._tier)
             log.info("partitions added", extra={"topic": name, "partitions": partitions, "before": old_count})
 
     async def reconfigure(
@@ -310,7 +305,7 @@ class TopicManager:
             await self._changes.in_thread(self._partitions.registry.set_config, topic.id, settings)
             # Newer settings may have arrived from the bucket meanwhile.
             self._partitions.configure(topic, settings.merge_later(topic.row.settings), self._tier)
-            self._report(topic)
+            topic.notify_tierer(self._tier)
             log.info("settings changed", extra={"topic": topic.name, "config": checked})
 
     def _check_tiering_kept(self, topic: Topic, config: Mapping[str, str]) -> None:
@@ -323,9 +318,6 @@ class TopicManager:
                 "topic, not even with remote.log.delete.on.disable=true, because its remote data would become "
                 "unreadable. Set remote.log.copy.disable=true to stop uploads, or delete the topic.",
             )
-
-    def _report(self, topic: Topic) -> None:
-        topic.notify_tierer(self._tier)
 
     async def _report_deleted(self, row: TopicRow) -> None:
         """Report a deleted topic to the tierer or, without a bucket, remove it from the registry immediately.
@@ -359,6 +351,32 @@ def _growth_problem(topic: Topic, partitions: int) -> str | None:
     if partitions > MAX_PARTITIONS:
         return f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
     return None
+
+
+class TopicLookup:
+    """The coordinators' read-only access to the topic metadata."""
+
+    def __init__(self, partitions: PartitionManager) -> None:
+        self._partitions = partitions
+
+    def topic_id(self, topic: str, partition: int) -> Uuid | None:
+        """Return the topic's id: NO_ID if it is read-only for lack of an id, None if the partition does not exist."""
+        state = self._partitions.get(topic, partition)
+        if state is None:
+            return None
+        return state.id.topic_id if state.has_id else NO_ID
+
+    def layout(self, topic: str) -> TopicLayout | None:
+        entry = self._partitions.topic(topic)
+        return None if entry is None else TopicLayout(entry.id, entry.row.partitions)
+
+    def names(self) -> list[str]:
+        """Return the names of all topics, including internal ones."""
+        return [topic.name for topic in self._partitions.topics()]
+
+    def name_of(self, topic_id: Uuid) -> str | None:
+        entry = self._partitions.topic_by_id(topic_id)
+        return None if entry is None else entry.name
 
 
 # --- Validates the replication that a client requests for new partitions. tierd always keeps one replica.

@@ -17,16 +17,10 @@ from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.retry import Backoff
 from tierd.broker.common.tasks import wait_for_event
+from tierd.broker.topics.internal_topic import InternalTopic
 from tierd.broker.transactions import state_machine
-from tierd.broker.transactions.ports import (
-    BUCKET_WAIT_S,
-    FINAL_MARKER_CODES,
-    BucketGate,
-    Marker,
-    MarkerChannel,
-    StateLog,
-    VerificationQuery,
-)
+from tierd.broker.transactions.markers import BucketTransactions, MarkerWriter
+from tierd.broker.transactions.ports import BUCKET_WAIT_S, FINAL_MARKER_CODES, Marker, VerificationQuery
 from tierd.broker.transactions.state_machine import (
     TV2,
     Producer,
@@ -63,12 +57,12 @@ class TransactionLimits:
 
 
 class TransactionCoordinator:
-    """Coordinates all transactional ids, and implements `TransactionVerifier`. Event loop thread only."""
+    """Coordinates all transactional ids. Event loop thread only."""
 
     def __init__(
         self,
-        state: StateLog,
-        markers: MarkerChannel,
+        state: InternalTopic,
+        markers: MarkerWriter,
         clock: Clock,
         fresh_id: ProducerIdSource,
         *,
@@ -78,7 +72,7 @@ class TransactionCoordinator:
         limits: TransactionLimits | None = None,
         on_fatal_error: Callable[[BaseException], None],
         legacy_values: bool = False,
-        bucket: BucketGate | None = None,
+        bucket: BucketTransactions | None = None,
         fenced_below: Callable[[], int] = lambda: 0,
         is_offline: Callable[[TopicPartition], bool] = lambda name: False,
     ) -> None:
@@ -186,10 +180,11 @@ class TransactionCoordinator:
             state_machine.check(value, producer)
             await gate.prepare_commit(value.partitions)
 
-    def _find_gate(self, value: TransactionMetadata) -> BucketGate | None:
+    def _find_gate(self, value: TransactionMetadata) -> BucketTransactions | None:
         return self._bucket if self._bucket is not None and self._bucket.applies_to(value.partitions) else None
 
     def covers(self, query: VerificationQuery) -> bool:
+        """Return True if this producer's open transaction has all the partitions, so that `verify` is not needed."""
         entry = self._store.entries.get(query.transactional_id)
         value = None if entry is None else entry.value
         return (
@@ -200,6 +195,14 @@ class TransactionCoordinator:
         )
 
     async def verify(self, query: VerificationQuery, *, add: bool) -> Mapping[TopicPartition, ErrorCode]:
+        """Return an error code for each partition that Produce or TxnOffsetCommit must not write to (KIP-890).
+
+        The caller must append before its next await, so that the append precedes the transaction's markers. It
+        converts the codes, which are those of Kafka's coordinator, with `translate_error`.
+
+        Set *add* for transaction version 2 (from Produce 12 and TxnOffsetCommit 5): the partitions are then durably
+        added to the transaction. Otherwise the client must have added them already.
+        """
         transactional_id, producer_id, producer_epoch, partitions = query
         producer, requested = Producer(producer_id, producer_epoch), frozenset(partitions)
         try:

@@ -8,10 +8,11 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.ports import Fields, Handler, TopicLookup, group_by_topic, partition_of
+from tierd.broker.common.ports import Fields, Handler, group_by_topic, partition_of
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.topics.manager import TopicLookup
 from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.markers import MarkerWriter
 from tierd.broker.transactions.ports import Marker, VerificationQuery
@@ -316,13 +317,16 @@ _BUMPS_EPOCH_FROM = 2
 """From this transaction version on, every commit or abort bumps the producer epoch."""
 
 
-class WriteTxnMarkers:
-    """Handles WriteTxnMarkers: writes the commit or abort markers that an admin client requests."""
-
-    def __init__(self, markers: MarkerWriter) -> None:
+class HangingTransactionHandlers:
+    def __init__(self, partitions: PartitionManager, markers: MarkerWriter) -> None:
+        self._partitions = partitions
         self._markers = markers
 
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+    def table(self) -> dict[ApiKey, Handler]:
+        return {ApiKey.WRITE_TXN_MARKERS: self.write_markers, ApiKey.DESCRIBE_PRODUCERS: self.describe_producers}
+
+    async def write_markers(self, header: RequestHeader, request: Any) -> Fields:
+        """Write the commit or abort markers that an admin client requests."""
         return {"markers": [await self._write(marker) for marker in request.markers]}
 
     async def _write(self, marker: Any) -> Fields:
@@ -347,14 +351,8 @@ class WriteTxnMarkers:
         ]
         return {"producer_id": marker.producer_id, "topics": topics}
 
-
-class DescribeProducers:
-    """Lists the active producers of partitions. A partition that is requested more than once is returned once."""
-
-    def __init__(self, partitions: PartitionManager) -> None:
-        self._partitions = partitions
-
-    async def __call__(self, header: RequestHeader, request: Any) -> Fields:
+    async def describe_producers(self, header: RequestHeader, request: Any) -> Fields:
+        """List the active producers of partitions. A partition that is requested more than once is returned once."""
         topics = []
         for topic in request.topics:
             indexes = iter_yielding(dict.fromkeys(topic.partition_indexes), _PARTITIONS_PER_YIELD)

@@ -137,7 +137,7 @@ class CommitMarkerTracker(CutListener):
 
 
 class BucketTransactions:
-    """The coordinator's `BucketGate`: a transaction waits for the bucket if any of its partitions does.
+    """The steps that `tierd.acks.durability=bucket` adds to a transaction if any of its partitions has it.
 
     Its methods raise TransactionError. Event loop thread only.
     """
@@ -227,7 +227,7 @@ class PendingOffsetCommits(Protocol):
 
 
 class MarkerWriter:
-    """Appends commit and abort markers to partitions, implementing `MarkerChannel`. Event loop thread only."""
+    """Appends commit and abort markers to partitions. Event loop thread only."""
 
     def __init__(
         self,
@@ -248,7 +248,10 @@ class MarkerWriter:
         self._appended = appended
 
     async def write(self, marker: Marker, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
-        """Append *marker* to each partition, wait for any required flush, and return the error codes."""
+        """Append *marker* to each partition, wait for any required flush, and return the error codes.
+
+        The coordinator repeats the call after a crash, and for the codes that are not in `FINAL_MARKER_CODES`.
+        """
         if self._tracker is not None and marker.commit:
             results = await self._append_at_once(marker, partitions, self._tracker)
         else:

@@ -26,9 +26,10 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.log_startup import flush_log
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.topics.internal_topic import iter_checked_records, replay_partition
+from tierd.broker.topics.internal_topic import InternalTopic, iter_checked_records, replay_partition
 from tierd.broker.transactions.coordinator import TransactionCoordinator
-from tierd.broker.transactions.ports import FINAL_MARKER_CODES, Marker, MarkerChannel, ProducerIdManager, StateLog
+from tierd.broker.transactions.markers import MarkerWriter
+from tierd.broker.transactions.ports import FINAL_MARKER_CODES, Marker, ProducerIdManager
 from tierd.broker.transactions.state_machine import State, TransactionMetadata
 from tierd.broker.transactions.state_store import (
     TransactionReplay,
@@ -60,8 +61,8 @@ class TransactionRecovery:
     """Event loop thread only. Each method is durable and can be repeated, and raises TierdError or OSError."""
 
     partitions: PartitionManager
-    state: StateLog
-    markers: MarkerChannel
+    state: InternalTopic
+    markers: MarkerWriter
     coordinator: TransactionCoordinator
     producer_ids: ProducerIdManager
 

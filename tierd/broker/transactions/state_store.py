@@ -17,8 +17,7 @@ from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.common.ports import group_by_topic, partition_of
 from tierd.broker.common.tasks import BackgroundTasks
-from tierd.broker.topics.internal_topic import LazyLoader, iter_checked_records, replay_partition
-from tierd.broker.transactions.ports import StateLog
+from tierd.broker.topics.internal_topic import InternalTopic, LazyLoader, iter_checked_records, replay_partition
 from tierd.broker.transactions.state_machine import State, TransactionError, TransactionMetadata, is_valid_transition
 from tierd.config.topic_names import TRANSACTIONS_TOPIC
 from tierd.protocol.codes import BadFrame, ErrorCode
@@ -101,7 +100,7 @@ class TransactionStore:
 
     def __init__(
         self,
-        state: StateLog,
+        state: InternalTopic,
         clock: Clock,
         *,
         memory_bytes: int,

@@ -250,7 +250,7 @@ def _explain(error: TopicError) -> str:
             f"{local} exceeds {total}; lower {option} in the same command, or pass "
             f"{option} -2 to follow the total limit"
         )
-    return error.message
+    return str(error)
 
 
 # --- Collects the local and remote records that a change to a topic would delete or evict.

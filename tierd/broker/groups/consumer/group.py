@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from tierd.broker.common.ports import ApiError, TopicLookup
+from tierd.broker.common.ports import ApiError
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.groups.consumer.state_machine import (
     ConsumerState,
@@ -12,6 +12,7 @@ from tierd.broker.groups.consumer.state_machine import (
     RegexResolver,
     TopicIdPartition,
 )
+from tierd.broker.topics.manager import TopicLookup
 from tierd.protocol.codes import ErrorCode
 
 _MEMBER_EPOCH_VERSION = 9

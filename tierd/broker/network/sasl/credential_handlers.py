@@ -4,8 +4,7 @@ from collections import Counter
 from typing import Any
 
 from tierd.base.errors import DiskFull, TierdError
-from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.common.ports import ApiError, Fields
+from tierd.broker.common.ports import ApiError, Fields, Handler
 from tierd.broker.network.sasl.scram import (
     MAX_ITERATIONS,
     MIN_ITERATIONS,
@@ -28,7 +27,7 @@ class CredentialHandlers:
     def __init__(self, users: CredentialStore) -> None:
         self._users = users
 
-    def table(self) -> dict[ApiKey, ControlHandler]:
+    def table(self) -> dict[ApiKey, Handler]:
         return {
             ApiKey.SASL_HANDSHAKE: self._handshake,
             ApiKey.SASL_AUTHENTICATE: self._authenticate,

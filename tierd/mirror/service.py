@@ -598,11 +598,8 @@ class LocalTail:
             self._scanned_bytes = self.limits.fetched_bytes
             self._pause_or_resume_fetching()
 
-    def _list_partitions(self) -> list[Partition]:
-        return [partition for partition in self.broker.partitions if partition.tiered and not partition.offline]
-
     def _pause_or_resume_fetching(self) -> None:
-        partitions = self._list_partitions()
+        partitions = [partition for partition in self.broker.partitions if partition.tiered and not partition.offline]
         now_ms = self.broker.partitions.clock.monotonic_ms()
         is_over_limit = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
         uploaded_offsets = sum(partition.copied_to or 0 for partition in partitions)

@@ -280,7 +280,7 @@ class BrokerCensus:
         return set(metadata.brokers)
 
 
-# --- Opens and closes the lanes of one broker, and moves partitions between them, as `lane_policy` decides.
+# --- Opens and closes the lanes of one broker, and moves partitions between them, as `fetch_limits.py` decides.
 # A partition moves by leaving its session, so it passes the continuity check before it uses another connection.
 _STEP_MS = 270
 """A step opens at most one connection. The smallest brokers of Amazon MSK accept four per second."""

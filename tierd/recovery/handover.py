@@ -213,10 +213,8 @@ def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | SkippedSegment:
 
 def encode_batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:
     """Encode the batches of one partition. The records get the current time, because they are new to Kafka."""
-    encoded = []
-    for chunk in batched(enumerate(values), _BATCH_RECORDS, strict=False):
-        encoded.append(encode_batch([Record(offset, now_ms, None, value) for offset, value in chunk]))
-    return encoded
+    records = (Record(offset, now_ms, None, value) for offset, value in enumerate(values))
+    return [encode_batch(chunk) for chunk in batched(records, _BATCH_RECORDS, strict=False)]
 
 
 # --- Encodes the records of Kafka's `__remote_log_metadata` topic and computes their partition. No I/O.

@@ -15,7 +15,6 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
@@ -146,7 +145,7 @@ class _Importer:
         self._staging = self._context.options.state_dir / IMPORT_STAGING
         self._transfers = self._context.bucket.transfers
         self._tasks = self._transfers.group(Priority.BULK)
-        self._segments = SegmentUploads(tierer, report, self._blocking, self._retried)
+        self._segments = SegmentUploads(tierer, self)
         self._views: dict[TopicPartition, PartitionView] = {}
         self._with_assigned_ids: Collection[str] = ()
         """The names of the topics that have a topic id file in the bucket."""
@@ -182,7 +181,7 @@ class _Importer:
             return
         try:  # before the first record
             bucket, now_ms = self._context.bucket, self._context.clock.now_ms()
-            await self._retried(partial(archive_protection, bucket, self._catalog, sources.protection, now_ms))
+            await self.retried(partial(archive_protection, bucket, self._catalog, sources.protection, now_ms))
         except BUCKET_ERRORS as error:
             self.report.fail(outcome_of(error), f"cannot record that the source has ACLs or users: {error}")
             return
@@ -213,11 +212,11 @@ class _Importer:
                 topic_id = await self._resolve_id(topic, dry_run=True)
             except CorruptFile, OSError:
                 return  # reported when the topic is registered
-            views = await self._blocking(lambda: [_view(partition, topic_id) for partition in topic.partitions])
+            views = await self.blocking(lambda: [_view(partition, topic_id) for partition in topic.partitions])
             self._views.update((view.name, view) for view in views)
 
         try:
-            self._with_assigned_ids = await self._retried(partial(list_topic_ids, bucket.store, bucket.keys))
+            self._with_assigned_ids = await self.retried(partial(list_topic_ids, bucket.store, bucket.keys))
             await self._transfers.for_each(topics, describe)
         except BUCKET_ERRORS as error:
             self._fatal_error = str(error)
@@ -250,7 +249,7 @@ class _Importer:
         if topic.kafka_topic_id is not None and topic.name not in self._with_assigned_ids:
             return topic.kafka_topic_id
         now_ms = self._context.clock.now_ms()
-        resolution = await self._retried(partial(topic.resolve_id, self._context.bucket, now_ms, dry_run=dry_run))
+        resolution = await self.retried(partial(topic.resolve_id, self._context.bucket, now_ms, dry_run=dry_run))
         if not dry_run:
             self.report.warnings += topic.new_history_warning(resolution)
         return resolution.topic_id
@@ -272,9 +271,7 @@ class _Importer:
         for part in partitions.keys() - {row.part for row in self._catalog.partitions()}:
             self._tierer.publisher.remember(part, None)  # the claim has created a row for every head in the bucket
         rows = [(part, p.name.topic, p.settings.tierd_delete_delay_ms) for part, p in partitions.items()]
-        await self._guarded(
-            partitions.values(), partial(self._blocking, partial(self._catalog.ensure_partitions, rows))
-        )
+        await self._guarded(partitions.values(), partial(self.blocking, partial(self._catalog.ensure_partitions, rows)))
         return partitions
 
     async def _register(self, topic: SourceTopic) -> Uuid:
@@ -299,7 +296,7 @@ class _Importer:
         """
         view = self._views.pop(partition.name, None)
         if view is None or view.id != part:
-            view = await self._blocking(partial(_view, partition, part.topic_id))
+            view = await self.blocking(partial(_view, partition, part.topic_id))
         self._context.views.put(view)
         deep, root = False, self._staging / str(part)
         for attempt in range(1, _ATTEMPTS + 1):
@@ -315,7 +312,7 @@ class _Importer:
                     await asyncio.to_thread(shutil.rmtree, root, ignore_errors=True)
 
     async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:
-        log, workspace, plan = await self._blocking(partial(self._plan, partition, view.id, root, deep=deep))
+        log, workspace, plan = await self.blocking(partial(self._plan, partition, view.id, root, deep=deep))
         if plan.tiered is not None:
             reason = UnverifiedReason.UNKNOWN_START
             await self._context.unverified.record(partition.name.topic, view.id, *plan.tiered, reason)
@@ -328,7 +325,7 @@ class _Importer:
         if CleanupPolicy.parse(partition.cleanup_policy) is CleanupPolicy.DELETE and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
-        await self._blocking(partial(self._catalog.mark_head_dirty, view.id))
+        await self.blocking(partial(self._catalog.mark_head_dirty, view.id))
         self.report.add_plan(partition.name, log, plan)
 
     def _plan(
@@ -354,7 +351,7 @@ class _Importer:
         damaged: list[CatalogSegment] = []
 
         async def check(group: ListingGroup) -> None:
-            find = partial(self._retried, partial(find_damaged, self._context.bucket, self._catalog, group))
+            find = partial(self.retried, partial(find_damaged, self._context.bucket, self._catalog, group))
             if (found := await self._guarded([partitions[part] for part in group.parts], find)) is not None:
                 damaged.extend(found)
             for part in group.parts if found is None else ():
@@ -395,7 +392,7 @@ class _Importer:
 
     async def _archive_offsets(self, offsets: SourceOffsets, topics: ImportedTopics) -> None:
         try:
-            accepted = await self._retried(
+            accepted = await self.retried(
                 partial(archive_offsets, self._context.bucket, self._catalog, offsets, topics)
             )
         except BUCKET_ERRORS as error:
@@ -428,7 +425,7 @@ class _Importer:
         rows = remote_deleter.due_deletes(self._catalog, now_ms)
         delete = partial(remote_deleter.delete_segments, bucket, self._catalog, refusals, rows, now_ms=now_ms)
         try:
-            failed = len(rows) - await self._blocking(delete)
+            failed = len(rows) - await self.blocking(delete)
             reasons = [failure.error for failure in refusals.failures()] if failed else []
         except TierdError as error:
             reasons = [str(error)]
@@ -451,21 +448,22 @@ class _Importer:
         self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)
         return None
 
-    async def _retried[Result](self, work: Callable[[], Result]) -> Result:
+    async def retried[Result](self, work: Callable[[], Result]) -> Result:
+        """Run *work* in a thread, and repeat it after transient errors."""
         for attempt in range(1, _ATTEMPTS):
             try:
-                return await self._blocking(work)
+                return await self.blocking(work)
             except TierdError as error:
                 if is_permanent(error) or self._fatal_error:
                     raise
             await self._back_off(attempt)
-        return await self._blocking(work)
+        return await self.blocking(work)
 
     async def _back_off(self, attempt: int) -> None:
         options = self._context.options
         await asyncio.sleep(min(options.retry_ms * attempt, options.remote.retry_max_ms) / 1000)
 
-    async def _blocking[Result](self, work: Callable[[], Result]) -> Result:
+    async def blocking[Result](self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._tasks, work)
 
 
@@ -512,40 +510,28 @@ def find_damaged(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[
     Raises RemoteUnavailable.
     """
     with reserve_for_segments(bucket, catalog, *group.parts):
-        return _compare_with_listing(bucket, catalog, group)
-
-
-def _compare_with_listing(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[CatalogSegment]:
-    rows = {part: catalog.segments(part, CopyState.COPY_FINISHED) for part in group.parts}
-    intact = {} if group.digits is None else list_intact(bucket, group.digits, rows)
-    damaged: list[CatalogSegment] = []
-    for suspects in (rows[part] for part in rows if part not in intact):
-        faults = find_faults(suspects, list_pages(bucket, suspects))
-        damaged += (row for row in suspects if row.remote.segment_id in faults)
-    return damaged
+        rows = {part: catalog.segments(part, CopyState.COPY_FINISHED) for part in group.parts}
+        intact = {} if group.digits is None else list_intact(bucket, group.digits, rows)
+        damaged: list[CatalogSegment] = []
+        for suspects in (rows[part] for part in rows if part not in intact):
+            faults = find_faults(suspects, list_pages(bucket, suspects))
+            damaged += (row for row in suspects if row.remote.segment_id in faults)
+        return damaged
 
 
 # --- Uploads the planned segments of an import. Several are sent at once, but each partition's are committed in order.
 _MIN_SENDING = 2
 
 
-class ThreadRunner(Protocol):
-    def __call__[Result](self, work: Callable[[], Result], /) -> Awaitable[Result]: ...
-
-
 class SegmentUploads:
-    """Sends the segments of all partitions within the upload window, and counts them in *report*. Event loop only.
+    """Sends the segments of all partitions within the upload window, and counts them in the report. Event loop only."""
 
-    *blocking* runs a function in a thread once, and *retried* repeats it after transient errors.
-    """
-
-    def __init__(self, tierer: OwnTierer, report: ImportReport, blocking: ThreadRunner, retried: ThreadRunner) -> None:
+    def __init__(self, tierer: OwnTierer, importer: _Importer) -> None:
         self._context = tierer.context
         self._publisher = tierer.publisher
         self._runner = tierer.scheduler.runner
-        self._report = report
-        self._blocking = blocking
-        self._retried = retried
+        self._importer = importer
+        self._report = importer.report
         remote = self._context.options.remote
         self._scratch = SizeGate(lambda: SCRATCH_BYTES, always=remote.copy_threads)
         at_most = min(filter(None, (remote.copy_limit, remote.requests_per_second)), default=None)
@@ -565,13 +551,13 @@ class SegmentUploads:
                 await self._upload_overlapped(view, pending, workspace)
 
     async def _upload_alone(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
-        staged = await self._retried(partial(workspace.stage, upload, self._context.bucket))
+        staged = await self._importer.retried(partial(workspace.stage, upload, self._context.bucket))
         if staged is None:
             return
         directory, segment = staged
         copy = partial(self._runner.run, replace(view, directory=directory), segment, _replaced_ids(upload))
         async with self._sending.admit(segment.size_bytes):
-            self._count(view, upload, segment.size_bytes, await self._retried(copy))
+            self._count(view, upload, segment.size_bytes, await self._importer.retried(copy))
         # Only the head records a range without records, so it is written before any later segment.
         if not segment.size_bytes and not await self._publisher.ensure_head_current(view.id):
             raise self._publisher.last_error or RemoteUnavailable(self._context.claim_status.why_not_owned)
@@ -587,13 +573,13 @@ class SegmentUploads:
                     sent.append(asyncio.create_task(self._send(view, upload, workspace)))
                 if not sent:
                     return
-                replaced = await self._blocking((await sent.popleft()).commit)
+                replaced = await self._importer.blocking((await sent.popleft()).commit)
                 upload = pending.popleft()
                 self._count(view, upload, upload.size_bytes, replaced)
         except TierdError, OSError:
             for staged in await asyncio.gather(*sent, return_exceptions=True):
                 if isinstance(staged, StagedUpload):
-                    await self._blocking(staged.discard)
+                    await self._importer.blocking(staged.discard)
             raise
         finally:
             for task in sent:
@@ -606,7 +592,7 @@ class SegmentUploads:
             return self._runner.stage(replace(view, directory=directory), segment, _replaced_ids(upload), resolve=False)
 
         async with self._sending.admit(upload.size_bytes):
-            return await self._blocking(send)
+            return await self._importer.blocking(send)
 
     def _count(self, view: PartitionView, upload: Upload, size_bytes: int, replaced: list[CatalogSegment]) -> None:
         self._context.losses.clear(view.id, replaced)

@@ -6,8 +6,7 @@ clients must not be served from logs of which only some are cut. The steps are:
 
 1. Check that the archive has a cut and that the keys to read it are there. Until now, nothing is written.
 2. Write a fence, after which the mirror or the watch mode nodes add nothing.
-3. Plan the cut with the write-ahead log, as a restore does (`planner.py`), but from the end of each partition
-   (`planner.py`).
+3. Plan the cut with the write-ahead log, as a restore does, but from the end of each partition (`planner.py`).
 4. Copy the records after the cut to displaced topics, from the bucket and the mirror's disk (`keep_displaced`).
 5. Write the *cut record* (`remote/format/claims.py`). It has the end offsets and the group offsets.
 6. Truncate the logs in the bucket (`truncate_logs`), and have the caller remove the local logs that are too long.

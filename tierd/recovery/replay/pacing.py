@@ -4,6 +4,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Hashable
+from math import inf
 
 from tierd.base.clock import Clock
 
@@ -24,14 +25,9 @@ class RateLimit:
         """Return the seconds to wait before sending these records."""
         now_ms = self._clock.monotonic_ms()
         start_ms = max(self._due_ms, now_ms - 1000 / SLICES_PER_S)
-        self._due_ms = start_ms + 1000 * self._duration_s(records, size_bytes)
+        duration_s = max(records / (self._records_per_s or inf), size_bytes / (self._bytes_per_s or inf))
+        self._due_ms = start_ms + 1000 * duration_s
         return max(0.0, (start_ms - now_ms) / 1000)
-
-    def _duration_s(self, records: int, size_bytes: int) -> float:
-        return max(
-            records / self._records_per_s if self._records_per_s else 0.0,
-            size_bytes / self._bytes_per_s if self._bytes_per_s else 0.0,
-        )
 
 
 class SendWindow:

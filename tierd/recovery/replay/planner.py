@@ -263,18 +263,8 @@ class ReplayPlanner:
 
         With *is_after_create*, this run has already stored its restart records, and must not restart again.
         """
-        request = self._request
-        loader = HistoryLoader(
-            self._cluster,
-            self._progress_topic,
-            append=request.append,
-            restart=request.restart and not is_after_create,
-            has_relative_time=request.has_relative_time,
-            is_fenced=is_fenced,
-            has_groups=request.groups is not None,
-            at_least_once=request.at_least_once,
-            warn=self._context.warn,
-        )
+        request = replace(self._request, restart=False) if is_after_create else self._request
+        loader = HistoryLoader(self._cluster, self._progress_topic, request, is_fenced, self._context.warn)
         archive = self._context.archive
         targets = {topic.key: topic.target for topic in topics}
         source_names = {topic.key: topic.result.topic for topic in topics}

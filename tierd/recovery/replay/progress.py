@@ -32,10 +32,10 @@ takes these steps in order (`planner.py`):
 1. It checks the sources and the targets.
 2. It *fences* the earlier runs by initializing that id. Kafka completes or aborts their last transaction, and rejects
    their later writes. The checkpoints can now no longer change.
-3. It reads and sums the checkpoints, and decides whether it may write (`target_history.py`, `target_history.py`).
+3. It reads and sums the checkpoints, and decides whether it may write (`target_history.py`).
 4. It creates the missing topics.
 5. It reads the archive from the positions (`topic_replay.py`), and commits records and checkpoints (`topic_writer.py`).
-6. It translates and sets the group offsets, from committed spans only (`group_offsets.py`, `group_offsets.py`).
+6. It translates and sets the group offsets, from committed spans only (`group_offsets.py`).
 
 What threatens the rule
 -----------------------

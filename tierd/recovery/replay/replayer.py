@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 
 from confluent_kafka import KafkaError
 
@@ -180,14 +181,14 @@ class Replayer:
 
     def _send_all(self, *, is_serial: bool) -> None:
         """A record may refer to a schema, so a registry's topic ends before any other topic begins."""
-        topics = sorted(without_error(self._topics), key=_has_schemas, reverse=True)
+        topics = sorted(without_error(self._topics), key=attrgetter("has_schemas"), reverse=True)
         if is_serial:
             for topic in topics:
                 self._planner.fence([topic])  # another run may have written since the first fence
                 self._planner.load_progress([topic], is_fenced=True, is_after_create=True)
                 self._send(without_error([topic]))
         else:
-            for _, stage in groupby(topics, _has_schemas):
+            for _, stage in groupby(topics, attrgetter("has_schemas")):
                 self._send(list(stage))
 
     def _send(self, topics: Sequence[TopicReplay]) -> None:
@@ -292,10 +293,6 @@ class Replayer:
             committed = committer.commit([item.select(is_share=is_share) for item in offsets])
             for result in (topic.result for topic in topics):
                 result.groups = sorted([*result.groups, *committed[result.target]], key=lambda item: item.source)
-
-
-def _has_schemas(topic: TopicReplay) -> bool:
-    return topic.has_schemas
 
 
 # --- `tierd replay --apply-settings`: gives the targets the settings that a recovery has postponed. Blocking.

@@ -256,10 +256,14 @@ class TargetCluster:
 
         size = max(1, min(_BATCH, _MAX_NEW_PARTITIONS // max((item.partitions for item in planned), default=1)))
         results = self.call_each(topics, partial(self._repeat_over_quota, request), size=size)
+        return self._select_refusals("create", results)
+
+    def _select_refusals(self, action: str, results: Mapping[str, KafkaError | None]) -> dict[str, KafkaError]:
+        """Return the errors by topic, but raise one that shows the cluster to be unreachable."""
         errors = {name: error for name, error in results.items() if error is not None}
         for name, error in errors.items():
             if error.code() in UNREACHABLE:
-                raise self.explain(f"create topic {name}", error)
+                raise self.explain(f"{action} topic {name}", error)
         return errors
 
     def _note_throttle(self) -> None:
@@ -300,11 +304,7 @@ class TargetCluster:
         def request(names: list[str]) -> dict[str, KafkaError | None]:
             return self._admin.alter_configs({name: changes[name] for name in names}, validate_only=validate_only)
 
-        errors = {name: error for name, error in self.call_each(changes, request).items() if error is not None}
-        for name, error in errors.items():
-            if error.code() in UNREACHABLE:
-                raise self.explain(f"alter topic {name}", error)
-        return errors
+        return self._select_refusals("alter", self.call_each(changes, request))
 
     def start_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
         return self._list_offsets(topics, OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED)

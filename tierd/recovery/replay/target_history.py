@@ -23,9 +23,8 @@ again. A run that will write therefore waits for that transaction to end, and is
 import os
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field
 from itertools import starmap
-from typing import NamedTuple
 
 from tierd.base.clock import format_iso
 from tierd.base.errors import StartRefused
@@ -41,6 +40,7 @@ from tierd.recovery.replay.progress import (
     encode_restart,
     parse_history,
 )
+from tierd.recovery.replay.request import ReplayRequest
 from tierd.recovery.replay.target_cluster import (
     TargetCluster,
     TargetError,
@@ -88,14 +88,9 @@ class HistoryLoader:
 
     cluster: TargetCluster
     progress_topic: TargetTopic
-    _: KW_ONLY
-    append: bool
-    restart: bool
-    has_relative_time: bool
+    request: ReplayRequest
     is_fenced: bool
     """False if the run will not write. An open transaction may then be that of an earlier run, and is not awaited."""
-    has_groups: bool
-    at_least_once: bool
     warn: Callable[[str], None]
 
     def load(
@@ -109,7 +104,7 @@ class HistoryLoader:
         resumable = {key: self._find_resumable(key, state) for key, state in states.items()}
         resumed = {key: history for key, history in resumable.items() if history is not None}
         self._report_unknown_records(states, resumed)
-        needs_empty_target = self.restart or not self.append
+        needs_empty_target = self.request.restart or not self.request.append
         if needs_empty_target:
             beginning = [state for key, state in states.items() if resumable[key] is None]
             self._inspect_contents([state for state in beginning if state.starts != state.ends])
@@ -119,7 +114,7 @@ class HistoryLoader:
             try:
                 if history is not None:
                     results[key] = self._resume(key, state, history)
-                elif self.restart:
+                elif self.request.restart:
                     results[key] = self._restart(state)
                 else:
                     results[key] = self._begin(key, state, namesakes)
@@ -174,7 +169,7 @@ class HistoryLoader:
             history = state.parse()
         except StartRefused:
             return None  # `_begin` raises it again, but `_restart` discards the unusable checkpoints
-        if self.restart:
+        if self.request.restart:
             return history if is_restart_resumable(key, history) else None
         return history if key in history.replays else None
 
@@ -184,7 +179,7 @@ class HistoryLoader:
         """Set `has_unknown_records`. Warn of these records, and of those after which an earlier run has continued."""
         starts: dict[tuple[str, int], int] = {}
         for key, history in resumed.items():
-            is_compared_later = history.replays[key].plain is not None and not self.at_least_once
+            is_compared_later = history.replays[key].plain is not None and not self.request.at_least_once
             if not is_compared_later:
                 unknown = find_unknown_starts(history, states[key].ends)
                 starts |= {(key.target, partition): start for partition, start in unknown.items()}
@@ -238,7 +233,7 @@ class HistoryLoader:
 
     def _resume(self, key: ReplayKey, state: _TargetState, history: TargetHistory) -> TargetHistory:
         check_not_truncated(key, history.replays[key], state.ends)
-        if self.restart:
+        if self.request.restart:
             self.warn(f"resuming the replay that an earlier --restart began in {key.target}")
         for warning in deletion_warnings(key, history.replays[key], state.starts):
             self.warn(warning)
@@ -246,13 +241,13 @@ class HistoryLoader:
 
     def _begin(self, key: ReplayKey, state: _TargetState, namesakes: Namesakes) -> TargetHistory:
         history = state.parse()
-        if self.has_relative_time:
+        if self.request.has_relative_time:
             check_relative_times(key, history.replays)
         if state.contents is not None:
             raise explain_not_empty(key, history.replays, state.contents, namesakes(key))
         for warning in overlap_warnings(key, history.replays):
             self.warn(warning)
-        if not self.append:
+        if not self.request.append:
             history.empty_ends = state.ends
         return history
 
@@ -264,7 +259,7 @@ class HistoryLoader:
                 f"topic {name} {state.contents}, but --restart needs an empty one; delete the records of all its "
                 "partitions (kafka-delete-records.sh), or omit --restart to resume an earlier replay"
             )
-        if any(state.ends.values()) and not self.has_groups:
+        if any(state.ends.values()) and self.request.groups is None:
             self.warn(f"group offsets in {name} refer to deleted records; --groups replaces those of archived groups")
         record = encode_restart(name, state.topic.topic_id, state.ends)
         history = state.parse(record)
@@ -290,21 +285,9 @@ _MAX_LISTED = 3
 _MAX_SELECTION_CHARS = 10_000
 
 
-class _CommandShape(NamedTuple):
-    """What all runs of one command have in common, although their relative times give other instants."""
-
-    transactional_id: str
-    """It covers everything in the key except the times."""
-    has_since: bool
-    has_until: bool
-
-    @classmethod
-    def of(cls, key: ReplayKey) -> _CommandShape:
-        return cls(
-            key.transactional_id,
-            has_since=key.selection.since_ms is not None,
-            has_until=key.selection.until_ms is not None,
-        )
+def _to_command_shape(key: ReplayKey) -> tuple[str, bool, bool]:
+    """Return what all runs of one command have in common. The transactional id covers everything except the times."""
+    return key.transactional_id, key.selection.since_ms is None, key.selection.until_ms is None
 
 
 def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping[int, int]) -> None:
@@ -381,7 +364,7 @@ def _has_deleted_records(span: ReplayedRange, start_offsets: Mapping[int, int]) 
 def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> None:
     """Raise StartRefused if *key*, whose times are relative, looks like a repetition of an earlier command."""
     for other, progress in reversed(list(replays.items())):
-        is_same_command = _CommandShape.of(other) == _CommandShape.of(key)
+        is_same_command = _to_command_shape(other) == _to_command_shape(key)
         if is_same_command and _may_repeat(key, other, progress):
             raise StartRefused(
                 f"a relative time selects other records in each run, and {key.target} already has "

@@ -28,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
+from itertools import batched
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
@@ -479,8 +480,8 @@ class TopicWriter:
         await self._delete_progress_records(old_keys)
 
     async def _delete_progress_records(self, keys: Sequence[bytes]) -> None:
-        for start in range(0, len(keys), _MAX_TOMBSTONES):
-            await self._commit([(key, None) for key in keys[start : start + _MAX_TOMBSTONES]])
+        for chunk in batched(keys, _MAX_TOMBSTONES, strict=False):
+            await self._commit([(key, None) for key in chunk])
 
     async def _commit(self, entries: Sequence[ProgressRecord]) -> None:
         """Write keys and values to the progress topic, and commit."""
@@ -641,8 +642,12 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
     the target, so a later run translates an offset inside it too low by their number.
     A summary has about 60 bytes for each 64 MiB of a source with transactions or compaction.
     """
-    spans = _join_old_spans(progress.spans, cuts, recent_spans)
-    positions = list(progress.positions.items())
+    old_count = max(0, len(progress.spans) - recent_spans)
+    spans: list[ReplayedRange] = []
+    joiner = SpanJoiner(spans, cuts, _MAX_OLD_SPARSE_BYTES)
+    for span in progress.spans[:old_count]:
+        joiner.add(span)
+    spans += progress.spans[old_count:]
     skipped_per_step = max(1, part_entries // SKIPPED_ENTRIES)
     totals = Progress(
         altered=progress.altered.copy(),
@@ -655,21 +660,8 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
     )
     return [
         totals,
-        *(Progress(positions=dict(chunk)) for chunk in _split(positions, part_entries)),
-        *(Progress(epochs=dict(chunk)) for chunk in _split(list(progress.epochs.items()), part_entries)),
-        *(Progress(spans=chunk) for chunk in _split(spans, part_entries)),
-        *(Progress(skipped=chunk) for chunk in _split(progress.skipped, skipped_per_step)),
+        *(Progress(positions=dict(chunk)) for chunk in batched(progress.positions.items(), part_entries, strict=False)),
+        *(Progress(epochs=dict(chunk)) for chunk in batched(progress.epochs.items(), part_entries, strict=False)),
+        *(Progress(spans=list(chunk)) for chunk in batched(spans, part_entries, strict=False)),
+        *(Progress(skipped=list(chunk)) for chunk in batched(progress.skipped, skipped_per_step, strict=False)),
     ]
-
-
-def _join_old_spans(spans: list[ReplayedRange], cuts: Cuts, recent_spans: int) -> list[ReplayedRange]:
-    old_count = max(0, len(spans) - recent_spans)
-    joined: list[ReplayedRange] = []
-    joiner = SpanJoiner(joined, cuts, _MAX_OLD_SPARSE_BYTES)
-    for span in spans[:old_count]:
-        joiner.add(span)
-    return joined + spans[old_count:]
-
-
-def _split[T](items: list[T], size: int) -> list[list[T]]:
-    return [items[start : start + size] for start in range(0, len(items), size)]

@@ -5,6 +5,7 @@ import json
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile, StartRefused
@@ -101,8 +102,7 @@ def with_topics(
     values = [*(existing.value for existing in kept), *added]
     timestamp_ms = kept[0].timestamp_ms if kept else parse_header(head).max_timestamp_ms
     out, offset = bytearray(head), parse_header(head).next_offset
-    for start in range(0, len(values), _BATCH_RECORDS):
-        chunk = values[start : start + _BATCH_RECORDS]
+    for chunk in batched(values, _BATCH_RECORDS, strict=False):
         out += encode_batch([Record(offset + i, timestamp_ms, None, value) for i, value in enumerate(chunk)])
         offset += len(chunk)
     end = bytearray(foot)

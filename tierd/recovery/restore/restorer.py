@@ -168,18 +168,15 @@ class Restorer:
         if folder.failed and not folder.plan.undeleted:
             folder = self._without_expired(folder)
         with self.bucket.transfers.memory.reserve(_FINISH_BYTES_PER_SEGMENT * len(folder.plan.prefixes)):
-            return self._finish_directory(folder)
-
-    def _finish_directory(self, folder: PartitionDirectory) -> RestoredPartition:
-        if not path_exists(folder.final):
-            if not path_exists(folder.path):
-                self.disk.mkdir(folder.path)
-            folder.finish(self.disk)
-        missing = list(find_missing_offsets(folder.final, folder.plan))
-        restored = folder.result(missing)
-        if folder.needs_gap_file:
-            folder.record_gaps(self.disk, restored, missing)
-        return restored
+            if not path_exists(folder.final):
+                if not path_exists(folder.path):
+                    self.disk.mkdir(folder.path)
+                folder.finish(self.disk)
+            missing = list(find_missing_offsets(folder.final, folder.plan))
+            restored = folder.result(missing)
+            if folder.needs_gap_file:
+                folder.record_gaps(self.disk, restored, missing)
+            return restored
 
     def _without_expired(self, folder: PartitionDirectory) -> PartitionDirectory:
         """Start the log where a new restore would, if a segment has failed because it has expired in the meantime.

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from itertools import batched
 from pathlib import Path
 
 from tierd.base.clock import SystemClock
@@ -119,8 +120,14 @@ class _GroupWriter:
         self.consumers = planned.groups
         self.others = planned.other_groups
         has_groups = self.consumers is not None or bool(self.others.restored)
-        offsets = offsets_topic(settings, planned.job)
-        share_state = share_state_topic(planned.job)
+        job, now_ms = planned.job, SystemClock().now_ms()
+        assert job.groups_id is not None
+        assert job.share_state_id is not None
+        count = settings.offsets_topic_partitions
+        offsets = TopicRow(id=job.groups_id, name=OFFSETS_TOPIC, partitions=count, created_ms=now_ms)
+        share_state = TopicRow(
+            id=job.share_state_id, name=SHARE_STATE_TOPIC, partitions=SHARE_STATE_PARTITIONS, created_ms=now_ms
+        )
         self._possible_topics = offsets, share_state
         self.offsets_topic = offsets if has_groups else None
         self._share_state_topic = share_state if self.others.restored else None
@@ -132,8 +139,9 @@ class _GroupWriter:
     def write(self, restored: Sequence[RestoredPartition]) -> Mapping[TopicPartition, int]:
         """Return the log end offsets of the partitions that were written."""
         self._clamp_offsets(restored)
-        for topic in self._possible_topics:
-            remove_coordinator_topic(self._disk, self._data_dir, topic)
+        for topic in self._possible_topics:  # An earlier run may have written groups that were deleted since.
+            names = (TopicPartition(topic.name, number) for number in range(topic.partitions))
+            remove_partitions(self._disk, self._data_dir, names, topic.id)
         ends: dict[TopicPartition, int] = {}
         if self.offsets_topic is not None:
             records = list(encode_commits(self.consumers, legacy=self._planned.job.asked.zookeeper_broker is not None))
@@ -177,27 +185,6 @@ def _write_kafka_metadata(
 _BATCH_RECORDS = 100
 
 
-def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
-    """Return the registry row of `__consumer_offsets`."""
-    assert journal.groups_id is not None
-    return TopicRow(
-        id=journal.groups_id,
-        name=OFFSETS_TOPIC,
-        partitions=settings.offsets_topic_partitions,
-        created_ms=SystemClock().now_ms(),
-    )
-
-
-def share_state_topic(journal: RestoreJournal) -> TopicRow:
-    assert journal.share_state_id is not None
-    return TopicRow(
-        id=journal.share_state_id,
-        name=SHARE_STATE_TOPIC,
-        partitions=SHARE_STATE_PARTITIONS,
-        created_ms=SystemClock().now_ms(),
-    )
-
-
 def encode_commits(clamped: RestoredOffsets | None, *, legacy: bool) -> Iterator[CoordinatorRecord]:
     """Encode restored offsets as records of `__consumer_offsets`.
 
@@ -212,30 +199,20 @@ def encode_commits(clamped: RestoredOffsets | None, *, legacy: bool) -> Iterator
             yield CoordinatorRecord(group.group, key, encode_commit(to_commit(commit), legacy=legacy))
 
 
-def remove_coordinator_topic(disk: Disk, root: Path, topic: TopicRow) -> None:
-    """Remove the partitions of an earlier run, which may have groups that were deleted since. Raise OSError."""
-    names = (TopicPartition(topic.name, number) for number in range(topic.partitions))
-    remove_partitions(disk, root, names, topic.id)
-
-
 def write_coordinator_topic(
     disk: Disk, root: Path, topic: TopicRow, content: Iterable[CoordinatorRecord]
 ) -> dict[TopicPartition, int]:
     """Write the partitions that get a record, and return their log end offsets. Raise DiskFull or OSError."""
-    records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
+    records: dict[int, list[Record]] = defaultdict(list)
     for record in content:
-        records[partition_of(record.coordinator_key, topic.partitions)].append((record.key, record.value))
+        rows = records[partition_of(record.coordinator_key, topic.partitions)]
+        rows.append(Record(len(rows), topic.created_ms, record.key, record.value))
     ends = {}
     for number, rows in sorted(records.items()):
         name = TopicPartition(topic.name, number)
-        ends[name] = make_partition(disk, root, name, topic.id, _batches(rows, topic.created_ms))
+        batches = [encode_batch(chunk, leader_epoch=EPOCH) for chunk in batched(rows, _BATCH_RECORDS, strict=False)]
+        ends[name] = make_partition(disk, root, name, topic.id, batches)
     return ends
-
-
-def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
-    records = [Record(offset, now_ms, key, value) for offset, (key, value) in enumerate(rows)]
-    starts = range(0, len(records), _BATCH_RECORDS)
-    return [encode_batch(records[start : start + _BATCH_RECORDS], leader_epoch=EPOCH) for start in starts]
 
 
 # --- The topics and the next producer id that a new Kafka cluster needs for the restored directories.
@@ -290,8 +267,7 @@ def register_topics(
     A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires
     until an operator configures retention.
     """
-    registry = Registry.open(path)
-    try:
+    with closing(Registry.open(path)) as registry:
         registered = {row.name for row in registry.topics()}
         for topic in (planned.topic for planned in plan.topics if planned.topic.name not in registered):
             registry.add(
@@ -309,8 +285,6 @@ def register_topics(
         if any(topic.source is not None for topic in settings.topics.values()):
             accept_cluster_factors(registry)
         registry.put(INHERITED, "restore")
-    finally:
-        registry.close()
 
 
 # --- Resumes a restore that has used the write-ahead log. Blocking.

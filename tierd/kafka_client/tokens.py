@@ -16,11 +16,22 @@ lazy from http.client import HTTPException
 lazy from urllib.request import Request, urlopen
 
 lazy import jwt
+lazy from botocore.auth import SigV4QueryAuth
+lazy from botocore.awsrequest import AWSRequest
+lazy from botocore.config import Config
+lazy from botocore.credentials import (
+    AssumeRoleCredentialFetcher,
+    DeferredRefreshableCredentials,
+    RefreshableCredentials,
+)
+lazy from botocore.exceptions import BotoCoreError, ClientError
+lazy from botocore.session import Session
 
 from tierd.base.errors import TierdError
 from tierd.base.text import printable
 from tierd.kafka_client.java_login import JAAS, OAUTH, has_client_credentials, parse_jaas
 from tierd.kafka_client.tls import load_token_endpoint_tls
+lazy from tierd.remote.stores.s3.credentials import CredentialChain
 
 log = logging.getLogger(__name__)
 
@@ -213,9 +224,6 @@ class IamSigner:
     def sign(self) -> Token:
         """Blocks while botocore obtains credentials. Raises TokenUnavailable."""
         # botocore is slow to import.
-        from botocore.auth import SigV4QueryAuth
-        from botocore.awsrequest import AWSRequest
-
         failure = self._renew_keys()
         if self._keys is None:
             raise TokenUnavailable(f"cannot sign MSK's IAM login: {failure}")
@@ -230,9 +238,6 @@ class IamSigner:
 
     def _renew_keys(self) -> str | None:
         """Return why the keys are not current, or None."""
-        from botocore.credentials import RefreshableCredentials
-        from botocore.exceptions import BotoCoreError, ClientError
-
         try:
             # Renewable credentials keep their role session name. MSK refuses a new one in a re-authentication.
             if not isinstance(self._credentials, RefreshableCredentials):
@@ -247,12 +252,6 @@ class IamSigner:
         return None
 
     def _load_credentials(self) -> Any:
-        from botocore.config import Config
-        from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
-        from botocore.session import Session
-
-        from tierd.remote.stores.s3.credentials import CredentialChain
-
         options, profile = self._options, self._options.get("awsProfileName")
         self._region = self._region or Session(profile=profile).get_config_variable("region")
         if not self._region:

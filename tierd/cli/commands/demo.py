@@ -24,6 +24,7 @@ from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
 from tierd.status.text import size
+lazy from tierd.cli.commands import demo_traffic
 
 TOPIC = "demo"
 _TIMEOUT_S = 120
@@ -67,8 +68,6 @@ class _Workload:
 @json_option
 def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     """Start tierd, produce with a Kafka client, wait until the segments are uploaded, and verify every record."""
-    from tierd.cli.commands import demo_traffic  # confluent-kafka is slow to import
-
     workload = _Workload(mib * MIB // demo_traffic.RECORD_BYTES, demo_traffic.PARTITIONS, demo_traffic.RECORD_BYTES)
     with _work_directory(keep_dir) as directory, _run_daemon(directory, workload) as daemon, progress_bars() as bars:
         report = _Demo(daemon, workload, bars).report()
@@ -129,8 +128,6 @@ class _Demo:
         self._consumed_bar = bars.add_task("read back", total=self._total, detail="")
 
     def report(self) -> dict[str, Any]:
-        from tierd.cli.commands import demo_traffic
-
         started_s = time.monotonic()
         demo_traffic.produce(self._daemon.address, TOPIC, self._workload.records, self._on_produced)
         self._bars.update(self._produced_bar, completed=self._total)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,9 +14,8 @@ from tierd.cli.common.command_line import parse_running_command
 from tierd.cli.common.parameter_types import ChoiceType, DaysType
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.wrappers.read_only import find_frozen_keys
-
-if TYPE_CHECKING:
-    from tierd.recovery.thaw.needed_objects import Rehearsal
+lazy from tierd.cli.common.thaw_report import thaw_and_report
+lazy from tierd.recovery.thaw.needed_objects import Rehearsal
 
 _TIERS = ("Standard", "Bulk", "Expedited")
 _DEFAULT_DAYS = 7
@@ -36,8 +35,6 @@ class Thaw:
 
     def run(self, bucket: Bucket, rehearse: Rehearsal) -> int:
         """Request what *rehearse* finds, print the report, and return the exit code."""
-        from tierd.cli.common.thaw_report import thaw_and_report  # other runs do not need it
-
         return thaw_and_report(self, bucket, rehearse)
 
 

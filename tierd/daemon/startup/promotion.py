@@ -56,6 +56,7 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.segment.index_rebuild import LoadCancelled
 from tierd.tiering.interface.options import OpenRequest, Role, TiererOptions
 from tierd.tiering.interface.repairs import LogBounds
+lazy from tierd.recovery.promotion.procedure import InPlaceCut
 
 log = logging.getLogger(__name__)
 
@@ -220,8 +221,6 @@ class CutStep:
             return self.request.role is Role.PROMOTION and read_cut_record(bucket.store, bucket.keys) is not None
         if not self.is_wanted and read_cut_record(bucket.store, bucket.keys) is None:
             return False
-        from tierd.recovery.promotion.procedure import InPlaceCut  # slow to import
-
         return InPlaceCut(
             bucket=bucket,
             disk=self.disk,

@@ -1,7 +1,6 @@
 """Assembles the tierer of archive mode, whose reader and bucket poller are also part of watch mode."""
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tierd.daemon.tierer.assembly import (
     GapPredicate,
@@ -19,14 +18,10 @@ from tierd.reader.listing.page_loader import PageLoader
 from tierd.remote.format.segment.keyring import load_key_ring
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
-
-if TYPE_CHECKING:
-    from tierd.reader.wal.follower import WalFollower
+lazy from tierd.reader.wal.follower import WalFollower
 
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
-    from tierd.reader.wal.follower import WalFollower  # watch mode does not need it
-
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
     wal = WalFollower(resources.bucket, options.state_dir, process.disk)

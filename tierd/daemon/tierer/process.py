@@ -40,6 +40,7 @@ from tierd.tiering.context.bucket_usage import UsageRow, UsageTracker, sum_by_op
 from tierd.tiering.failures import OutageDetector
 from tierd.tiering.fetch.extents import ReaderOptions
 from tierd.tiering.interface.options import TiererOptions
+lazy from tierd.tiering.snapshots.kafka_series import read_protection
 
 log = logging.getLogger(__name__)
 
@@ -85,8 +86,6 @@ class TiererProcess:
             return rows if by_topic else sum_by_operation(rows)
 
         async def get_protection(*, includes_owner: bool, must_decide: bool) -> Protection:
-            from tierd.tiering.snapshots.kafka_series import read_protection  # few starts need it
-
             read = partial(
                 read_protection,
                 resources.bucket,

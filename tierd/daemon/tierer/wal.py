@@ -3,16 +3,14 @@
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Notice, Procedure, Request, RpcPeer
 from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, PartitionUpdate
-
-if TYPE_CHECKING:
-    from tierd.tiering.upload.scheduler import UploadScheduler
-    from tierd.tiering.wal.writer import WalWriter
+lazy from tierd.tiering.upload.scheduler import UploadScheduler
+lazy from tierd.tiering.wal.writer import WalWriter
 
 
 @Procedure

@@ -131,42 +131,33 @@ class Mirroring:
 
         What was fetched is uploaded even if the source is unreachable. *upload* receives the remaining time.
         """
-        with self.fetcher.hurry():
-            return await self._copy(upload, roll, timeout_ms, progress)
-
-    async def _copy(
-        self,
-        upload: Callable[[int | None], Awaitable[CommandResult]],
-        roll: bool,
-        timeout_ms: int | None,
-        progress: Progress,
-    ) -> CommandResult:
         started_ms = self._clock.monotonic_ms()
 
         def remaining_ms() -> int | None:
             return None if timeout_ms is None else max(1, started_ms + timeout_ms - self._clock.monotonic_ms())
 
-        failure, unfinished = None, None
-        if roll:
-            try:
-                await self._reporter.begin_copy(timeout_ms)
-                started_ms += SKEW_WAIT_MS
-                unfinished = await self._catch_up(remaining_ms(), progress)
-            except TimeoutError:
-                failure = CommandResult(outcome=CommandOutcome.TIMEOUT, detail=self._describe_backlog())
-            except TierdError as error:
-                failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(str(error)))
-        await self._reporter.send()
-        result = await upload(remaining_ms())
-        if failure is None and (reason := self.fetcher.progress().error) is not None:
-            failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(reason))
-        if failure is None:
-            result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
-        elif result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED, failure.outcome):
-            result = replace(result, outcome=failure.outcome, detail=failure.detail)
-        result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])
-        result = self._with_retired_losses(result)
-        return replace(result, detail=result.detail or self._describe_gaps())
+        with self.fetcher.hurry():
+            failure, unfinished = None, None
+            if roll:
+                try:
+                    await self._reporter.begin_copy(timeout_ms)
+                    started_ms += SKEW_WAIT_MS
+                    unfinished = await self._catch_up(remaining_ms(), progress)
+                except TimeoutError:
+                    failure = CommandResult(outcome=CommandOutcome.TIMEOUT, detail=self._describe_backlog())
+                except TierdError as error:
+                    failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(str(error)))
+            await self._reporter.send()
+            result = await upload(remaining_ms())
+            if failure is None and (reason := self.fetcher.progress().error) is not None:
+                failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(reason))
+            if failure is None:
+                result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
+            elif result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED, failure.outcome):
+                result = replace(result, outcome=failure.outcome, detail=failure.detail)
+            unfetched = [row for row in self._list_unfetched(unfinished) if row not in result.failures]
+            result = self._with_retired_losses(with_failures(result, unfetched))
+            return replace(result, detail=result.detail or self._describe_gaps())
 
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> Mapping[PartitionId, str]:
         """Run `Mirror.catch_up` and report its progress. Raise TimeoutError or TierdError."""

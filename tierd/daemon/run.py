@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -48,6 +48,7 @@ from tierd.storage.fs.disk_failure import MonitoredDisk, StateDirectoryHealth
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.segment.index_rebuild import LoadCancelled
 from tierd.watch.model.excluded_topics import ExclusionLog
+lazy from tierd.daemon.startup.refusal_advice import complete_advice
 
 if TYPE_CHECKING:
     from tierd.daemon.http.server import HttpServer
@@ -131,8 +132,6 @@ class _Daemon:
         except WrongStartOptions as refusal:
             if not mode_of(self._settings).owns_logs:
                 raise
-            from tierd.daemon.startup.refusal_advice import complete_advice  # imports the bucket's code
-
             raise await asyncio.to_thread(complete_advice, refusal, self._storage) from None
         finally:
             await loop.run_in_executor(None, lambda: self._storage.close(clean=clean))
@@ -198,7 +197,8 @@ class _Daemon:
                 log.info("health and metrics", extra={"listening": str(HostPort(*await http.start()))})
             self._announce_ready(broker, address)
             self._notifier.ready(monitor.summary())
-            await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor, guard)
+            jobs = [reloader.run(self._reload_requested), erase.resume(), clock_monitor.run(), guard.run()]
+            await self._until_stopped(broker, tierer, monitor, jobs)
         finally:
             self._is_restarting = self._outdated.is_set() and not self._stop.is_set()
             self._settings = broker.settings
@@ -252,30 +252,19 @@ class _Daemon:
         )
 
     async def _until_stopped(
-        self,
-        broker: Broker,
-        tierer: TiererClient | None,
-        monitor: HealthMonitor,
-        reloader: ConfigReloader,
-        erase: EraseCommand,
-        clock_monitor: ClockMonitor,
-        guard: ListenerGuard,
+        self, broker: Broker, tierer: TiererClient | None, monitor: HealthMonitor, jobs: Iterable[Awaitable[None]]
     ) -> None:
-        """Supervise the running daemon until a stop signal arrives. Raise if a background task fails.
+        """Supervise the running daemon and its *jobs* until a stop signal arrives. Raise if a background task fails.
 
         The systemd watchdog is notified from here, on the event loop that serves clients.
         """
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
-        tasks: list[asyncio.Future[Any]] = [asyncio.ensure_future(reloader.run(self._reload_requested))]
-        tasks.append(asyncio.ensure_future(erase.resume()))
-        tasks.append(asyncio.ensure_future(monitor.log_changes()))
+        tasks: list[asyncio.Future[Any]] = [asyncio.ensure_future(job) for job in (*jobs, monitor.log_changes())]
         tasks.append(asyncio.ensure_future(self._outdated.wait()))
         if self._recovery is not None:
             tasks.append(asyncio.ensure_future(self._recovery.maintain_records()))
-        tasks.append(asyncio.ensure_future(clock_monitor.run()))
-        tasks.append(asyncio.ensure_future(guard.run()))
         if self._login is not None and self._login.is_needed:
             tasks.append(asyncio.ensure_future(self._login.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
@@ -493,7 +482,8 @@ class ConfigReloader:
         async with self._lock:
             current = self._broker.settings
             requested = await asyncio.to_thread(self._load_settings)
-            diff, settings = await asyncio.to_thread(_compare, current, requested)
+            diff = await asyncio.to_thread(find_changes, current, requested)
+            settings = await asyncio.to_thread(apply_live_settings, current, requested)  # validation accesses the disk
             if self._login is not None and (credentials := await self._login.reload()) is not None:
                 diff += (credentials,)
             self._broker.reloaded_refusals = requested.refusals
@@ -530,8 +520,3 @@ class ConfigReloader:
         for refusal in refusals:
             progress({"refused": str(refusal.problem)})
         return Response([asdict(change) for change in changes], Exit.USAGE if refusals else Exit.DONE)
-
-
-def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:
-    """Return the differences and the settings to apply. Runs in a thread, because validation accesses the disk."""
-    return find_changes(current, requested), apply_live_settings(current, requested)

@@ -106,7 +106,8 @@ class KafkaAdmin:
             if self._load_tls() is self._client_tls and self.properties is self._client_properties:
                 return client
             renewed = self._replace_client(self._client_servers)
-            _keep_alive(client, self.timeout_s + _RETIREMENT_S)
+            # Hold a reference, because the requests of other threads never end once the client is destroyed.
+            _call_later(self.timeout_s + _RETIREMENT_S, lambda: client)
             return renewed
 
     def change_properties(self, properties: Mapping[str, str]) -> None:
@@ -306,11 +307,6 @@ def _select_for_librdkafka(properties: Mapping[str, str]) -> dict[str, str]:
     if not selected["bootstrap.servers"] and selected.get(f"{OAUTH}token.endpoint.url"):
         selected[f"{OAUTH}token.endpoint.url"] = "none://"  # a client that only validates requests no token
     return selected
-
-
-def _keep_alive(client: AdminClient, duration_s: float) -> None:
-    """Hold a reference, because the requests that other threads have in flight never end once *client* is destroyed."""
-    _call_later(duration_s, lambda: client)
 
 
 def _collect(replaced: weakref.ref[AdminClient]) -> None:

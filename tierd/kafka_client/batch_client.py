@@ -115,9 +115,7 @@ _TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
 _RACK_FROM: Final = 11
 _NO_REPLICA_ID_FROM: Final = 15
 _PARTITION_MAX_BYTES: Final = 4 << 20
-_REQUEST_START: Final = struct.Struct(
-    ">iiibii"
-)  # wait, min bytes, max bytes, isolation level, session id, session epoch
+_REQUEST_START: Final = struct.Struct(">iiibii")  # wait, min and max bytes, isolation level, session id and epoch
 _ROW: Final = struct.Struct(">iiqqi")  # partition, current epoch, offset, log start offset, max bytes
 _FLEXIBLE_ROW: Final = struct.Struct(">iiqiqix")  # adds the last fetched epoch after the offset, and no tags
 

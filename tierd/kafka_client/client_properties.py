@@ -112,14 +112,9 @@ def _resolve_variables(given: Mapping[str, str]) -> dict[str, str]:
 def redact(text: str, properties: Mapping[str, str]) -> str:
     """Remove the secrets of *properties* from a message of a client library."""
     for name, value in properties.items():
-        if value and _is_confidential(name):
+        if value and is_confidential(name):
             text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "(secret)", text)
     return text
-
-
-def _is_confidential(name: str) -> bool:
-
-    return is_confidential(name)
 
 
 def normalize_properties(given: Mapping[str, str]) -> dict[str, str]:

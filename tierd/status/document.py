@@ -4,7 +4,7 @@ End offsets are exclusive, and None means unknown or not applicable.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 TIERER_WAIT_S = 5.0
 """How long a report waits for the tierer. Status and metrics matter most when the tierer hangs."""
@@ -159,70 +159,23 @@ class StatusDocument(BrokerStatus, FleetStatus):
     """The unverified ranges that are not acknowledged."""
 
 
+_UNKNOWN_PARTITION = cast(PartitionRow, dict.fromkeys(PartitionRow.__annotations__))
+_UNKNOWN_DAEMON = cast(StatusDocument, dict.fromkeys(StatusDocument.__annotations__))
+
+
 def create_partition_row(topic: str, topic_id: str | None, partition: int) -> PartitionRow:
     """Return the row of a partition of which nothing else is known."""
-    return {
-        "topic": topic,
-        "topic_id": topic_id,
-        "partition": partition,
-        "directory": None,
-        "offline": None,
-        "log_start": None,
-        "local_start": None,
-        "copied_to": None,
-        "last_stable": None,
-        "log_end": None,
-        "open_transaction": None,
-        "gaps": [],
-        "remote_gaps": None,
-        "local_bytes": None,
-        "remote_bytes": None,
-        "unpublished_log_start": None,
-        "oldest_uncopied_ms": None,
-        "oldest_unarchived_ms": None,
-        "logged_to": None,
-        "logged_bytes": None,
-        "at_risk_ms": None,
-        "source": None,
-        "compaction": None,
-        "waiting": None,
-    }
+    return _UNKNOWN_PARTITION | {"topic": topic, "topic_id": topic_id, "partition": partition, "gaps": []}
 
 
 def create_document(version: str, *, running: bool) -> StatusDocument:
     """Return the document of a daemon of which nothing else is known."""
     return {
-        "recovery_point": None,
-        "wal": None,
+        **_UNKNOWN_DAEMON,
         "version": version,
         "running": running,
         "starting": False,
-        "mode": None,
-        "epoch": None,
-        "claim": None,
-        "health": None,
-        "conditions": None,
-        "tierer_responding": None,
-        "tierer_error": None,
-        "outage": None,
-        "pause": None,
-        "warnings": None,
-        "trouble": None,
-        "source": None,
         "directories": [],
-        "set_aside": None,
-        "unidentified": None,
         "problems": [],
-        "failures": None,
-        "bucket": None,
-        "deleted_topics": None,
-        "deleted_records": None,
-        "excluded_topics": None,
-        "lost_command": None,
-        "pin_space": None,
-        "unverified": None,
-        "fleet": None,
-        "unreadable_nodes": None,
-        "fleet_error": None,
         "partitions": [],
     }

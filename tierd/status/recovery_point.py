@@ -157,18 +157,13 @@ def _describe_groups(row: Row) -> str:
 
 
 # --- Decides whether the recovery point of a Kafka cluster's archive is a problem. No I/O.
-_PLACE = "recovery point"
 
 
 def find_recovery_problem(status: RecoveryStatus, now_ms: int) -> Problem | None:
     if (detail := _describe_fault(status, now_ms)) is None:
         return None
     return Problem(
-        ProblemKind.RECOVERY_POINT,
-        detail,
-        topic=status.topic,
-        partition=status.partition,
-        path=_PLACE,
+        ProblemKind.RECOVERY_POINT, detail, topic=status.topic, partition=status.partition, path="recovery point"
     )
 
 

@@ -16,7 +16,7 @@ from kit.servers import daemon
 from kit.servers.archive_daemon import tree
 from tierd.config.model import RemoteSettings
 from tierd.daemon.offline import assign_ids
-from tierd.daemon.startup.data_directories import bucket_source, catalog_source
+from tierd.daemon.startup.data_directories import find_bucket_ids, find_catalog_ids
 from tierd.protocol.codes import ApiKey
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -62,8 +62,8 @@ def test_id_that_kafka_added_later_is_replaced_by_the_archived_one(importing):
 
 def test_other_records_get_a_new_id_and_are_never_matched_by_name(importing):
     assert importing.run()[0] == 0
-    assert list(bucket_source(RemoteSettings(url=importing.remote), PosixDisk(), FakeClock())("t")) == []
-    assert list(catalog_source(importing.state / "catalog.sqlite")("t")) == []
+    assert list(find_bucket_ids(RemoteSettings(url=importing.remote), PosixDisk(), FakeClock(), "t")) == []
+    assert list(find_catalog_ids(importing.state / "catalog.sqlite", "t")) == []
     for name in ("t-0", "t-1"):
         write_partition(importing.source, name, [0, 30], partial(v2, content="other"), with_id=False)
     code, (result,) = assign(importing, "--remote", importing.remote)

@@ -19,10 +19,9 @@ from tierd.daemon.http.metrics import (
     partition_samples,
 )
 from tierd.daemon.http.server import HttpServer, render
+from tierd.status.document import create_partition_row
 
-ROW = {
-    "topic": 'we"ird',
-    "partition": 3,
+ROW = create_partition_row('we"ird', None, 3) | {
     "log_start": 0,
     "local_start": 70,
     "copied_to": None,

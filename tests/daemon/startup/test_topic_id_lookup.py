@@ -1,6 +1,7 @@
 """Finding the topic id of a partition directory without `partition.metadata`."""
 
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from kit.fakes.clock import FakeClock
 from kit.servers.daemon import running
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.daemon.startup.data_directories import TopicIdLookup, bucket_source, catalog_source, sibling_source
+from tierd.daemon.startup.data_directories import TopicIdLookup, find_bucket_ids, find_catalog_ids, find_sibling_ids
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.format.topic_files import TopicFile, put_topic
@@ -36,7 +37,7 @@ def test_first_source_with_a_unique_id_wins() -> None:
 
 
 def test_id_is_taken_from_the_other_partitions(tmp_path: Path) -> None:
-    source = sibling_source([tmp_path])
+    source = partial(find_sibling_ids, [tmp_path])
     for name in ("t-0", "t-1", "t-2", "other-0", "t-x-0"):
         (tmp_path / name).mkdir()
     write_topic_id(tmp_path / "other-0", PosixDisk(), TWO)
@@ -54,26 +55,26 @@ def state(topic: str, topic_id: Uuid, deleted_ms: int | None = None) -> TopicSta
 
 def test_id_is_taken_from_the_catalog(tmp_path: Path) -> None:
     path = tmp_path / "catalog.sqlite"
-    assert look_up(source=catalog_source(path)) is None
+    assert look_up(source=partial(find_catalog_ids, path)) is None
     assert not path.exists()
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", ONE, deleted_ms=5))
     catalog.set_topic(state("t-x", TWO))
     catalog.close()
-    assert look_up(source=catalog_source(path)) is None
+    assert look_up(source=partial(find_catalog_ids, path)) is None
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", TWO))
     catalog.close()
-    assert look_up(source=catalog_source(path)) == TWO
+    assert look_up(source=partial(find_catalog_ids, path)) == TWO
     path.write_bytes(b"no database" * 100)
-    assert look_up(source=catalog_source(path)) is None
+    assert look_up(source=partial(find_catalog_ids, path)) is None
 
 
 def test_id_is_taken_from_the_bucket(tmp_path: Path) -> None:
     remote = RemoteSettings(url=f"file:{tmp_path / 'bucket'}")
     (tmp_path / "bucket").mkdir()
-    source = bucket_source(remote, PosixDisk(), FakeClock())
-    assert look_up(source=bucket_source(RemoteSettings(), PosixDisk(), FakeClock())) is None
+    source = partial(find_bucket_ids, remote, PosixDisk(), FakeClock())
+    assert look_up(source=partial(find_bucket_ids, RemoteSettings(), PosixDisk(), FakeClock())) is None
     assert look_up(source=source) is None
     assert remote.url is not None
     bucket = open_store(remote.url, remote, disk=PosixDisk(), clock=FakeClock())

@@ -24,7 +24,7 @@ from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
 from tierd.status.text import size
-lazy from tierd.cli.commands import demo_traffic
+lazy from tierd.cli.commands.demo_traffic import PARTITIONS, RECORD_BYTES, consume, produce
 
 TOPIC = "demo"
 _TIMEOUT_S = 120
@@ -46,12 +46,10 @@ class _Workload:
     """The amount of data, with a segment size small enough that every partition rolls several times."""
 
     records: int
-    partitions: int
-    record_bytes: int
 
     @property
     def segment_bytes(self) -> int:
-        return min(max(self.records * self.record_bytes // self.partitions // 8, MIB), 16 * MIB)
+        return min(max(self.records * RECORD_BYTES // PARTITIONS // 8, MIB), 16 * MIB)
 
     @property
     def kept_local_bytes(self) -> int:
@@ -68,7 +66,7 @@ class _Workload:
 @json_option
 def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     """Start tierd, produce with a Kafka client, wait until the segments are uploaded, and verify every record."""
-    workload = _Workload(mib * MIB // demo_traffic.RECORD_BYTES, demo_traffic.PARTITIONS, demo_traffic.RECORD_BYTES)
+    workload = _Workload(mib * MIB // RECORD_BYTES)
     with _work_directory(keep_dir) as directory, _run_daemon(directory, workload) as daemon, progress_bars() as bars:
         report = _Demo(daemon, workload, bars).report()
     print_document(report, as_json, _print_report)
@@ -93,15 +91,13 @@ def _work_directory(keep_dir: Path | None) -> Iterator[Path]:
 @contextmanager
 def _run_daemon(directory: Path, workload: _Workload) -> Iterator[_Daemon]:
     sets = {
-        "num.partitions": str(workload.partitions),
+        "num.partitions": str(PARTITIONS),
         "segment.bytes": str(workload.segment_bytes),
         "local.retention.bytes": str(workload.kept_local_bytes),
         "log.retention.check.interval.ms": "500ms",
     }
     _print_stderr(f"tierd serve, data in {directory / 'data'}, bucket {directory / 'bucket'}")
-    _print_stderr(
-        f"{workload.partitions} partitions, {show_bytes(workload.segment_bytes)} segments, two of each kept locally"
-    )
+    _print_stderr(f"{PARTITIONS} partitions, {show_bytes(workload.segment_bytes)} segments, two of each kept locally")
     arguments = ["--data", str(directory / "data"), "--remote", f"file:{directory / 'bucket'}"]
     arguments += ["--listen", "127.0.0.1:0", *(f"--set={name}={value}" for name, value in sets.items())]
     process, address = start_daemon(
@@ -120,7 +116,7 @@ class _Demo:
         self._daemon = daemon
         self._workload = workload
         self._bars = bars
-        self._total = workload.records * workload.record_bytes
+        self._total = workload.records * RECORD_BYTES
         self._polled_s = 0.0
         self._produced_bar = bars.add_task("produced", total=self._total, detail="")
         self._remote_bar = bars.add_task("in the bucket", total=self._total, detail="")
@@ -129,7 +125,7 @@ class _Demo:
 
     def report(self) -> dict[str, Any]:
         started_s = time.monotonic()
-        demo_traffic.produce(self._daemon.address, TOPIC, self._workload.records, self._on_produced)
+        produce(self._daemon.address, TOPIC, self._workload.records, self._on_produced)
         self._bars.update(self._produced_bar, completed=self._total)
         produced_s = time.monotonic()
         self._print(f"produced {size(self._total)}, {self._workload.records} records")
@@ -139,7 +135,7 @@ class _Demo:
         tiered_s = time.monotonic()
         self._print("all records are in the bucket; only the newest segments remain on local disk")
         starts = {row["partition"]: row["local_start"] for row in rows}
-        read = demo_traffic.consume(self._daemon.address, TOPIC, self._workload.records, starts, self._on_consumed)
+        read = consume(self._daemon.address, TOPIC, self._workload.records, starts, self._on_consumed)
         return {
             "records": self._workload.records,
             "bytes": self._total,

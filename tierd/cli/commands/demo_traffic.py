@@ -4,7 +4,6 @@ import random
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
@@ -112,21 +111,7 @@ def consume(address: str, topic: str, records: int, local_starts: Mapping[int, i
     return counts
 
 
-class _Message(Protocol):
-    """The methods of a confluent-kafka Message that the demo uses."""
-
-    def error(self) -> KafkaError | None: ...
-
-    def partition(self) -> int | None: ...
-
-    def offset(self) -> int | None: ...
-
-    def key(self) -> str | bytes | None: ...
-
-    def value(self) -> str | bytes | None: ...
-
-
-def check_record(message: _Message, counts: ReadCounts, local_starts: Mapping[int, int]) -> None:
+def check_record(message: Message, counts: ReadCounts, local_starts: Mapping[int, int]) -> None:
     """Count the record. Raise TrafficFailed if it is not the next one that was sent to its partition."""
     error, value, partition, offset = message.error(), message.value(), message.partition(), message.offset()
     if error is not None:

@@ -45,7 +45,6 @@ from tierd.cli.common.recoveries import (
     list_password_steps,
     open_for_preview,
     open_wal_inventory,
-    to_steps_json,
 )
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
 from tierd.config.command_line import CommandLineOptions
@@ -245,7 +244,7 @@ def _run(
             result = write_restore(settings, inventory, target, planned, listener)
     steps = list(list_next_steps(result, target, has_keys=bool(settings.remote.encryption.key_files)))
     if as_json:
-        print_json(restore_document(result) | {"next_steps": to_steps_json(steps)})
+        print_json(restore_document(result) | {"next_steps": list(map(asdict, steps))})
     else:
         print_summary(result, target.data_dir)
         for line in format_steps(steps):

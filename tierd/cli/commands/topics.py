@@ -68,7 +68,7 @@ def setting_options(command: Callable[..., int]) -> Callable[..., int]:
     return decorated
 
 
-def parse_setting_name(key: str, value: str | None = None) -> str:
+def parse_setting_name(key: str) -> str:
     """Return the setting that *key* names, directly or as an option such as `local-retention`. Raise UsageError."""
     key = key.strip()
     if key in _SHORTCUTS:
@@ -83,7 +83,7 @@ def _split(assignment: str) -> tuple[str, str]:
     key, equals, text = assignment.partition("=")
     if not equals:
         raise UsageError("--set takes KEY=VALUE, such as --set segment.bytes=64MiB")
-    return parse_setting_name(key, text), text.strip()
+    return parse_setting_name(key), text.strip()
 
 
 def _parse_values(pairs: Iterable[tuple[str, str]]) -> TopicChanges:
@@ -339,11 +339,8 @@ def explain_mode(topic: _Document) -> list[str]:
 def format_description(topic: _Document, *, show_all: bool) -> Iterator[str]:
     yield f"topic {topic['name']}: {counted(topic['partitions'], 'partition')}, id {topic['topic_id'] or 'unknown'}"
     settings = dict(topic["settings"])
-    if (
-        not show_all
-        and _belongs_to_kafka(topic, topic["mode"])
-        and topic["cleanup_policy"] == CleanupPolicy.DELETE.value
-    ):
+    is_default_policy = topic["cleanup_policy"] == CleanupPolicy.DELETE.value
+    if is_default_policy and not show_all and _belongs_to_kafka(topic, topic["mode"]):
         del settings["cleanup.policy"]  # tierd's own would be taken for Kafka's, which follows
     shown = {
         name: setting

@@ -1,7 +1,7 @@
 """`tierd verify`: checks that the data in the bucket is complete and intact. It needs no daemon."""
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from functools import partial
@@ -57,7 +57,7 @@ from tierd.reader.verify.checkpoint import (
 )
 from tierd.reader.verify.findings import FindingKind, RangeVerdict, Verdict, choose_exit_code
 from tierd.reader.verify.last_result import record_verification
-from tierd.reader.verify.verifier import Verifier, VerifyProgress, VerifyReport
+from tierd.reader.verify.verifier import Verifier, VerifyReport
 from tierd.recovery.thaw.verify_rehearsal import rehearse_verification
 from tierd.remote.stores.factory import Bucket, open_bucket
 from tierd.status.text import size
@@ -240,10 +240,8 @@ def _repair_transactions(report: VerifyReport, settings: Settings) -> None:
         ]
         if not spans:
             continue
-        name, part = (
-            TopicPartition(partition.topic, partition.partition),
-            PartitionId(partition.topic_id, partition.partition),
-        )
+        name = TopicPartition(partition.topic, partition.partition)
+        part = PartitionId(partition.topic_id, partition.partition)
         with open_bucket(report.checkpoint.url, settings.remote, disk, clock, writable=True, with_keys=True) as bucket:
             repaired = counted(TransactionRepair(bucket, options, clock, disk, name, part).run(spans), "segment")
         click.echo(f"{name}: repaired the transaction index of {repaired}; verify again to confirm", err=True)
@@ -321,14 +319,10 @@ def _run_verification(
             budget=budget,
             threads=None,
             save=save,
-            report=_progress_callback(update_progress),
+            report=lambda progress: update_progress(asdict(progress) | {"bytes": None}),
             local=local,
             topics=topics,
         ).run()
-
-
-def _progress_callback(update_progress: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
-    return lambda progress: update_progress(asdict(progress) | {"bytes": None})
 
 
 def _document(report: VerifyReport) -> dict[str, Any]:

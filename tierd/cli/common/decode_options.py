@@ -31,6 +31,7 @@ from tierd.query.schemas.registries import (
 )
 from tierd.query.schemas.schema_files import load_schema_file
 
+_PARAMETERS = ("decode", "schema_registry", "schemas_topic", "key_schema", "value_schema", "connect_types")
 _STORED_BYTES_NOTE = (
     "--key, --key-base64 and --grep match the stored bytes, so they can miss records; --where sees the decoded records"
 )
@@ -116,14 +117,7 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     )
     @wraps(command)
     def wrapper(*arguments: Any, **values: Any) -> int:
-        decoding = _parse_decoding(
-            decode=values.pop("decode"),
-            schema_registry=values.pop("schema_registry"),
-            schemas_topic=values.pop("schemas_topic"),
-            key_schema=values.pop("key_schema"),
-            value_schema=values.pop("value_schema"),
-            connect_types=values.pop("connect_types"),
-        )
+        decoding = _parse_decoding(**{name: values.pop(name) for name in _PARAMETERS})
         selection = values.get("selection") or Selection()
         if decoding is None:
             selection.check_where(is_decoded=False)

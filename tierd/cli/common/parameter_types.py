@@ -257,27 +257,17 @@ class BrokerListType(ParsedType[tuple[HostPort, ...]]):
         return brokers
 
 
-class PartitionType(ParsedType[tuple[str, int]]):
-    """A topic and partition number, such as `orders-0` or `orders:0`."""
-
-    name = "partition"
-
-    def parse(self, text: str) -> tuple[str, int]:
-        match = _PARTITION.fullmatch(normalize(text))
-        if match is None:
-            raise ValueError("is not TOPIC-PARTITION, such as orders-0")
-        return match["topic"], int(match["partition"])
-
-
 class TopicOrPartitionType(ParsedType[tuple[str, tuple[str, int] | None]]):
-    """A topic or a partition. `logs-7` can be either, so the result is the name and the partition that it may mean."""
+    """A topic, or a partition such as `orders-0` or `orders:0`.
+
+    `logs-7` can be either, so the result is the name and the partition that it may mean.
+    """
 
     name = "topic or partition"
 
     def parse(self, text: str) -> tuple[str, tuple[str, int] | None]:
-        with suppress(ValueError):
-            return normalize(text), PartitionType().parse(text)
-        return normalize(text), None
+        match = _PARTITION.fullmatch(name := normalize(text))
+        return name, None if match is None else (match["topic"], int(match["partition"]))
 
 
 class PartitionListType(ParsedType[tuple[int, ...]]):

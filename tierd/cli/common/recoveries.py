@@ -3,9 +3,8 @@
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from tierd.base.errors import Archived, StartRefused, UsageError
 from tierd.base.text import ShellCommand, Variable, Word, counted
@@ -35,10 +34,6 @@ def format_steps(steps: Sequence[NextStep]) -> Iterator[str]:
     for number, step in enumerate(steps, 1):
         yield f"{number}. {step.description}"
         yield from (f"     {command}" for command in step.commands)
-
-
-def to_steps_json(steps: Sequence[NextStep]) -> list[dict[str, Any]]:
-    return [asdict(step) for step in steps]
 
 
 def list_password_steps(access: AccessPlan, servers: Word, client_config: Word | None) -> Iterator[NextStep]:

@@ -24,7 +24,6 @@ from tierd.tiering.retention.preview import RetentionPreview, preview_untiered
 from tierd.tiering.why import Explanation, explain_local_segment, explain_upload, explanation_document
 
 # --- The control socket handler of `tierd why`.
-_Explanations = tuple[Explanation | None, Explanation | None, Explanation | None]
 
 
 class WhyHandler:
@@ -51,7 +50,7 @@ class WhyHandler:
         failures = [row for row in (await all_failures(self._broker, self._tierer))[0] if row.affects(topic, number)]
         unarchived = next((row for row in failures if row.operation is Operation.ARCHIVE and row.topic), None)
         if offline is not None:
-            answers: _Explanations = (Explanation(reason="offline", detail=offline.reason), None, None)
+            answers: m.Explanations = (Explanation(reason="offline", detail=offline.reason), None, None)
         elif unarchived is not None and (partition is None or partition.archived):
             answers = await self._explain_if_known(partition)
             detail = printable(unarchived.error)
@@ -64,13 +63,8 @@ class WhyHandler:
             excluded := await self._explain_exclusion(topic)
         ):
             _, local, remote = await self._explain_if_known(partition)
-            if (
-                remote is None
-                and partition is not None
-                and partition.archived
-                and partition.remote
-                and partition.remote.size_bytes
-            ):
+            archived = partition.remote if partition is not None and partition.archived else None
+            if remote is None and archived and archived.size_bytes:
                 remote = replace(excluded, detail=f"retention applies only to archived topics: {excluded.detail}")
             answers = (excluded, local, remote)
         elif partition is None:
@@ -104,7 +98,7 @@ class WhyHandler:
         status = None if statuses is None else statuses.get(partition.id)
         return find_archive_lag_ms(partition, status, self._broker.source, self._broker.partitions.clock.now_ms())
 
-    async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
+    async def _explain_if_known(self, partition: Partition | None) -> m.Explanations:
         """Return the partition's three `tierd why` explanations, or three Nones if the partition is unknown.
 
         The tierer may not know a partition that it cannot archive.
@@ -114,20 +108,19 @@ class WhyHandler:
         except UsageError:
             return None, None, None
 
-    async def _explain(self, partition: Partition) -> _Explanations:
+    async def _explain(self, partition: Partition) -> m.Explanations:
         waiting = local_waiting(partition, has_tier=self._tierer is not None)
         if waiting is not None and partition.remote is None:
             return self._explain_locally(partition, waiting)
         try:
-            reply = await self._context.call_tierer(m.explain_partition(partition.id))
+            copy, local, remote = await self._context.call_tierer(m.explain_partition(partition.id))
         except RemoteUnavailable as error:
             return self._explain_locally(partition, Waiting(WaitReason.UNKNOWN, str(error)))
-        copy, local = reply.copy, reply.local
         if copy is not None and copy.reason == WaitReason.OPEN_TRANSACTION:
             copy = replace(copy, detail=f"{copy.detail}; {await self._describe_transaction(partition)}")
-        return copy, local, reply.remote
+        return copy, local, remote
 
-    def _explain_locally(self, partition: Partition, waiting: Waiting) -> _Explanations:
+    def _explain_locally(self, partition: Partition, waiting: Waiting) -> m.Explanations:
         """Explain the partition from the broker's state alone, without the tierer."""
         view = partition.view()
         local = explain_local_segment(

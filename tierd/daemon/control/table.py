@@ -2,7 +2,7 @@
 
 import asyncio
 import base64
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -15,7 +15,7 @@ from tierd.base.text import printable
 from tierd.broker.broker import Broker
 from tierd.broker.common.audit_log import OK, Auditor
 from tierd.broker.monitoring.problems import list_unacknowledged_topics, unarchived_partitions
-from tierd.broker.network.sasl.scram import Credential, CredentialKey, CredentialStore, Mechanism
+from tierd.broker.network.sasl.scram import Credential, CredentialStore, Mechanism
 from tierd.broker.wal.cutter import WalCutter, WalPaused
 from tierd.daemon.control import explanations, gaps
 from tierd.daemon.control.context import EXIT_CODES, CommandContext, report_progress, respond, to_response
@@ -65,9 +65,10 @@ def create_handlers(
         "keys": partial(list_keys, context),
         "rotate keys": partial(rotate_keys, context),
         "erase": erase.handle_request,
-        "refetch": create_refetch_handler(mirroring),
+        "refetch": partial(refetch, mirroring),
+        "users": partial(list_users, broker.components.users),
+        "change users": partial(change_users, broker.components.users, broker.components.audit),
         **TopicCommands(broker, tierer).handlers(),
-        **UserCommands(broker.components.users, broker.components.audit).handlers(),
     }
 
 
@@ -198,13 +199,10 @@ async def _set_pause(context: CommandContext, pause: Pause | None, request: Requ
 
 
 # --- The control socket handler of `tierd refetch`.
-def create_refetch_handler(mirror: Mirroring | None) -> Handler:
-    async def refetch(request: Request, progress: Progress) -> Response:
-        if mirror is None:
-            raise UsageError("only mirror mode fetches topics, and this daemon runs in another mode")
-        return Response(await mirror.refetch(str(request["topic"]), dry_run=bool(request.get("dry_run"))))
-
-    return refetch
+async def refetch(mirror: Mirroring | None, request: Request, progress: Progress) -> Response:
+    if mirror is None:
+        raise UsageError("only mirror mode fetches topics, and this daemon runs in another mode")
+    return Response(await mirror.refetch(str(request["topic"]), dry_run=bool(request.get("dry_run"))))
 
 
 # --- The control socket handler of `tierd status`.
@@ -247,40 +245,27 @@ def _leftover_row(row: SweptRow) -> dict[str, object]:
 
 
 # --- Control socket handlers for `tierd users`.
-class UserCommands:
-    """Lists and changes SCRAM credentials, and audits the changes. Event loop thread only."""
+async def list_users(users: CredentialStore, request: Request, progress: Progress) -> Response:
+    credentials = sorted((await users.all()).items())
+    return Response([[user, int(mechanism), stored.iterations] for (user, mechanism), stored in credentials])
 
-    def __init__(self, users: CredentialStore, audit: Auditor | None) -> None:
-        self._users = users
-        self._audit = audit
 
-    def handlers(self) -> dict[str, Handler]:
-        return {"users": self._list, "change users": self._change}
+async def change_users(users: CredentialStore, audit: Auditor | None, request: Request, progress: Progress) -> Response:
+    updated = {
+        (user, Mechanism(mechanism)): Credential(
+            base64.b64decode(salt), iterations, base64.b64decode(stored), base64.b64decode(server)
+        )
+        for user, mechanism, iterations, salt, stored, server in request["kept"]
+    }
+    removed = [(user, Mechanism(mechanism)) for user, mechanism in request["dropped"]]
 
-    async def _list(self, request: Request, progress: Progress) -> Response:
-        credentials = sorted((await self._users.all()).items())
-        return Response([[user, int(mechanism), stored.iterations] for (user, mechanism), stored in credentials])
-
-    async def _change(self, request: Request, progress: Progress) -> Response:
-        updated = {
-            (user, Mechanism(mechanism)): Credential(
-                base64.b64decode(salt), iterations, base64.b64decode(stored), base64.b64decode(server)
-            )
-            for user, mechanism, iterations, salt, stored, server in request["kept"]
-        }
-        removed = [(user, Mechanism(mechanism)) for user, mechanism in request["dropped"]]
-        if self._audit is None:
-            await self._users.change(updated, removed)
-        else:
-            await self._audit.run_shielded(self._change_and_audit(self._audit, updated, removed))
-        return Response(None)
-
-    async def _change_and_audit(
-        self, audit: Auditor, updated: Mapping[CredentialKey, Credential], removed: Collection[CredentialKey]
-    ) -> None:
-        await self._users.change(updated, removed)
+    async def change_and_audit(audit: Auditor) -> None:
+        await users.change(updated, removed)
         for user in sorted({user for user, _ in [*updated, *removed]}):
             audit.control_command("alter user", {"user": user})
+
+    await (users.change(updated, removed) if audit is None else audit.run_shielded(change_and_audit(audit)))
+    return Response(None)
 
 
 # --- The control socket handler of `tierd copy`.

@@ -3,11 +3,12 @@
 `METRICS` is the complete list. docs/reference/metrics.md is generated from it, and other metrics are rejected.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+
+from tierd.broker.common.error_codes import Counters
+from tierd.status.document import PartitionRow
 
 
 class MetricType(StrEnum):
@@ -234,64 +235,32 @@ class Sample:
     labels: tuple[str, ...] = ()
 
 
-def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
+def to_seconds(value_ms: int | None) -> float | None:
+    return None if value_ms is None else value_ms / 1000
+
+
+def partition_samples(row: PartitionRow) -> Iterator[Sample]:
     """Yield the samples for one partition row of `tierd status --json`."""
-    labels = (str(row["topic"]), str(row["partition"]))
-    for name, column in (
-        ("tierd_log_start_offset", "log_start"),
-        ("tierd_local_start_offset", "local_start"),
-        ("tierd_copied_to_offset", "copied_to"),
-        ("tierd_log_end_offset", "log_end"),
-        ("tierd_local_bytes", "local_bytes"),
-        ("tierd_remote_bytes", "remote_bytes"),
-    ):
-        value = row.get(column)
-        if isinstance(value, int):
-            yield Sample(name, value, labels)
-    if isinstance(age_ms := row.get("oldest_uncopied_ms"), int):
-        yield Sample("tierd_oldest_uncopied_seconds", age_ms / 1000, labels)
-    if isinstance(age_ms := row.get("oldest_unarchived_ms"), int):
-        yield Sample("tierd_oldest_unarchived_seconds", age_ms / 1000, labels)
-    if isinstance(source := row.get("source"), dict):
+    labels = (row["topic"], str(row["partition"]))
+    yield Sample("tierd_log_start_offset", row["log_start"], labels)
+    yield Sample("tierd_local_start_offset", row["local_start"], labels)
+    yield Sample("tierd_copied_to_offset", row["copied_to"], labels)
+    yield Sample("tierd_log_end_offset", row["log_end"], labels)
+    yield Sample("tierd_local_bytes", row["local_bytes"], labels)
+    yield Sample("tierd_remote_bytes", row["remote_bytes"], labels)
+    yield Sample("tierd_oldest_uncopied_seconds", to_seconds(row["oldest_uncopied_ms"]), labels)
+    yield Sample("tierd_oldest_unarchived_seconds", to_seconds(row["oldest_unarchived_ms"]), labels)
+    if (source := row["source"]) is not None:
         yield Sample("tierd_source_lag_offsets", source["lag_offsets"], labels)
-    gaps = row.get("gaps")
-    if isinstance(gaps, list):
-        yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)
-    compaction = row.get("compaction")
-    if isinstance(compaction, dict):
-        finished_ms = compaction["finished_ms"]
+    yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in row["gaps"]), labels)
+    if (compaction := row["compaction"]) is not None:
         yield Sample("tierd_dirty_ratio", compaction["dirty_ratio"], labels)
         yield Sample("tierd_dirty_bytes", compaction["dirty_bytes"], labels)
-        yield Sample(
-            "tierd_last_cleaned_timestamp_seconds", None if finished_ms is None else finished_ms / 1000, labels
-        )
+        yield Sample("tierd_last_cleaned_timestamp_seconds", to_seconds(compaction["finished_ms"]), labels)
         yield Sample("tierd_uncleanable", int(compaction["problem"] is not None), labels)
 
 
-class BrokerCounters(Protocol):
-    """The broker counters that are exported as metrics. A protocol, because this package may not import the broker."""
-
-    requests: Counter[int]
-    bad_requests: int
-    handshakes_failed: int
-    authentications_failed: int
-    sessions_expired: int
-    denied: int
-    throttled: int
-    throttled_ms: int
-    produced_bytes: int
-    commits: int
-    committed_requests: int
-    cleanings: int
-    cleanings_failed: int
-    cleaned_bytes: int
-    kept_bytes: int
-    fetched_bytes: int
-    fetched_remote_bytes: int
-    remote_reads_failed: int
-
-
-def broker_samples(counters: BrokerCounters, api_name: Callable[[int], str]) -> Iterator[Sample]:
+def broker_samples(counters: Counters, api_name: Callable[[int], str]) -> Iterator[Sample]:
     yield from (Sample("tierd_requests", count, (api_name(key),)) for key, count in sorted(counters.requests.items()))
     yield Sample("tierd_bad_requests", counters.bad_requests)
     yield Sample("tierd_tls_handshake_failures", counters.handshakes_failed)

@@ -1,12 +1,12 @@
 """HTTP server for /health, /metrics and the status page. It runs in the broker process and never needs the bucket."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
+from types import SimpleNamespace
 
 from aiohttp import web
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.exposition import generate_latest
-from prometheus_client.registry import Collector, CollectorRegistry
 
 from tierd.daemon.http.metrics import METRICS, Distribution, Health, HealthState, MetricType, Sample
 from tierd.daemon.http.page import CONTENT_SECURITY_POLICY, Snapshot, View, render_page
@@ -119,26 +119,16 @@ _FAMILY_TYPES: Mapping[MetricType, type[_Family]] = {
 
 def render(samples: Iterable[Sample]) -> bytes:
     """Return the Prometheus text. Raise KeyError or ValueError for a sample that does not match METRICS."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Snapshot(lambda: samples))
-    return generate_latest(registry)
-
-
-class _Snapshot(Collector):
-    def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
-        self._samples = samples
-
-    def collect(self) -> Iterator[Metric]:
-        families: dict[str, _Family] = {}
-        for sample in self._samples():
-            rule = _RULES[sample.name]
-            if len(sample.labels) != len(rule.labels):
-                raise ValueError(f"{sample.name} has the labels {rule.labels}, got {sample.labels}")
-            if sample.value is not None:
-                if rule.name not in families:
-                    families[rule.name] = _FAMILY_TYPES[rule.kind](rule.name, rule.doc, labels=rule.labels)
-                _add_value(families[rule.name], sample.labels, sample.value)
-        return iter(families.values())
+    families: dict[str, _Family] = {}
+    for sample in samples:
+        rule = _RULES[sample.name]
+        if len(sample.labels) != len(rule.labels):
+            raise ValueError(f"{sample.name} has the labels {rule.labels}, got {sample.labels}")
+        if sample.value is not None:
+            if rule.name not in families:
+                families[rule.name] = _FAMILY_TYPES[rule.kind](rule.name, rule.doc, labels=rule.labels)
+            _add_value(families[rule.name], sample.labels, sample.value)
+    return generate_latest(SimpleNamespace(collect=families.values))
 
 
 def _add_value(family: _Family, labels: Sequence[str], value: float | Distribution) -> None:

@@ -33,14 +33,13 @@ from tierd.daemon.startup import data_directories, disaster_recovery, power_fail
 from tierd.daemon.startup.data_directories import (
     DataDirectories,
     TopicIdLookup,
-    bucket_source,
-    catalog_source,
+    find_bucket_ids,
+    find_catalog_ids,
     find_deletion,
+    find_sibling_ids,
     is_retired,
-    open_registry,
-    sibling_source,
 )
-from tierd.daemon.startup.disaster_recovery import DisasterRecovery
+from tierd.daemon.startup.disaster_recovery import DisasterRecovery, to_topic_state
 from tierd.daemon.startup.early_start import NO_FLAGS, StartFlags
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.progress import mark_starting
@@ -53,7 +52,6 @@ from tierd.daemon.tierer.client import Session, TiererClient
 from tierd.daemon.tierer.command_line import select_command
 from tierd.daemon.tierer.sessions import ArchiveSession, OwnSession, WatchSession
 from tierd.ipc.channel import SpawnedChild
-from tierd.reader.catalog.remote_segment import TopicState
 from tierd.recovery.protection import require_intended_plain_text
 from tierd.remote.format.views import ClaimState
 from tierd.remote.stores.factory import open_bucket
@@ -141,8 +139,7 @@ class LocalStorage:
             ) from error
         self.startup_marker.enter_context(mark_starting(self.settings.state_dir))
         ballast.update_ballast(self.settings.state_dir)
-        self._registry = open_registry(self.settings.state_dir / REGISTRY)
-        self._directories.lock(self._lock, self._registry)
+        self._directories.lock(self._lock, self.registry if path_exists(self.settings.state_dir / REGISTRY) else None)
         for name in (REGISTRY, CATALOG, COPIES):
             require_unlocked(self.settings.state_dir / name)
         self._check_mode()
@@ -211,9 +208,9 @@ class LocalStorage:
         return TopicIdLookup(
             [
                 ("the registry", lambda topic: filter(None, [registered(TopicPartition(topic, 0))])),
-                ("the other partitions", sibling_source(directory.path for directory in self.directories)),
-                ("the catalog", catalog_source(settings.state_dir / CATALOG)),
-                ("the bucket", bucket_source(settings.remote, self.disk, self.clock)),
+                ("the other partitions", partial(find_sibling_ids, [directory.path for directory in self.directories])),
+                ("the catalog", partial(find_catalog_ids, settings.state_dir / CATALOG)),
+                ("the bucket", partial(find_bucket_ids, settings.remote, self.disk, self.clock)),
             ]
         )
 
@@ -369,10 +366,12 @@ def _prepare_recovery(
 
 
 def _build_request(storage: LocalStorage, recovery: Recovery, host: HostState) -> OpenRequest:
+    """It has the live topics, except internal ones, and the deleted ones whose tombstone is not in the bucket yet."""
     registry, partitions = storage.registry, recovery.partitions
+    live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
     return OpenRequest(
         views=tuple(partition.view() for partition in partitions),
-        topics=tuple(_topic_states(partitions)),
+        topics=tuple(map(to_topic_state, (*live, *registry.deleted()))),
         claimed=None,
         local_epoch=recovery.local_epoch,
         identity=new_identity(*registry_state.claim_holder(registry, storage.directories)),
@@ -525,21 +524,3 @@ def _build_broker(storage: LocalStorage, partitions: PartitionManager, tierer: T
         validator=WorkerClient(clock),
         backup_tier=None if tierer is None else MetadataBackupClient(tierer),
     )
-
-
-def _topic_states(partitions: PartitionManager) -> list[TopicState]:
-    """Return the live topics and the deleted ones whose tombstone is not in the bucket yet, except internal topics."""
-    live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
-    return [
-        TopicState(
-            topic=row.name,
-            topic_id=row.id,
-            partitions=row.partitions,
-            config=dict(row.config),
-            created_ms=row.created_ms,
-            deleted_ms=row.deleted_ms,
-            adopted=row.adopted,
-            revisions=dict(row.revisions),
-        )
-        for row in (*live, *partitions.registry.deleted())
-    ]

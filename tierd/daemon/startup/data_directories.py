@@ -290,10 +290,6 @@ def known_directories(registry: Registry) -> dict[str, Path | None]:
     return {known: Path(paths[known]) if known in paths else None for known in json.loads(ids or "[]")}
 
 
-def open_registry(path: Path) -> Registry | None:
-    return Registry.open(path) if path_exists(path) else None
-
-
 # --- The empty file that marks a mirror's directories, so that another --state cannot change their mode. Blocking.
 def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
     """Raise StartRefused if one of the data directories *paths* has logs that the mode must not continue."""
@@ -371,47 +367,32 @@ class TopicIdLookup:
         return None
 
 
-def sibling_source(data_dirs: Iterable[Path]) -> Source:
-    """Return a function that finds a topic's ids in the directories of its other partitions."""
-    dirs = tuple(data_dirs)
-
-    def ids(topic: str) -> Iterator[Uuid]:
-        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if is_directory(entry)):
-            partition = parse_partition_directory(directory.name)
-            if partition is not None and partition.topic == topic:
-                topic_id = read_topic_id(directory)
-                if topic_id is not None:
-                    yield topic_id
-
-    return ids
+def find_sibling_ids(data_dirs: Iterable[Path], topic: str) -> Iterator[Uuid]:
+    """Yield a topic's ids in the directories of its other partitions."""
+    for directory in (entry for path in data_dirs for entry in sorted(path.iterdir()) if is_directory(entry)):
+        partition = parse_partition_directory(directory.name)
+        if partition is not None and partition.topic == topic and (topic_id := read_topic_id(directory)) is not None:
+            yield topic_id
 
 
-def catalog_source(path: Path) -> Source:
-    """Return a function that finds the ids of live topics with a given name in the catalog.
+def find_catalog_ids(path: Path, topic: str) -> list[Uuid]:
+    """Return the ids of the live topics named *topic* in the catalog.
 
     It finds none for an adopted topic, because only the bucket records whether tierd assigned that id.
     """
-
-    def ids(topic: str) -> list[Uuid]:
-        if not path_exists(path):
-            return []
-        with closing(Catalog.open(path)) as catalog:
-            live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
-            return [] if any(row.adopted for row in live) else [row.topic_id for row in live]
-
-    return ids
+    if not path_exists(path):
+        return []
+    with closing(Catalog.open(path)) as catalog:
+        live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
+        return [] if any(row.adopted for row in live) else [row.topic_id for row in live]
 
 
-def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
-    """Return a function that finds a topic's ids in the bucket. It blocks for up to the bucket's request timeouts."""
-
-    def ids(topic: str) -> list[Uuid]:
-        if remote.url is None:
-            return []
-        with open_bucket(remote.url, remote, disk, clock) as bucket:
-            return list(_live_topic_ids(bucket, topic))
-
-    return ids
+def find_bucket_ids(remote: RemoteSettings, disk: Disk, clock: Clock, topic: str) -> list[Uuid]:
+    """Return a topic's ids in the bucket. It blocks for up to the bucket's request timeouts."""
+    if remote.url is None:
+        return []
+    with open_bucket(remote.url, remote, disk, clock) as bucket:
+        return list(_live_topic_ids(bucket, topic))
 
 
 def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:

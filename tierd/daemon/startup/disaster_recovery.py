@@ -172,3 +172,16 @@ def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:
         for topic in topics
         if topic.deleted_ms is None
     ]
+
+
+def to_topic_state(row: TopicRow) -> TopicState:
+    return TopicState(
+        topic=row.name,
+        topic_id=row.id,
+        partitions=row.partitions,
+        config=dict(row.config),
+        created_ms=row.created_ms,
+        deleted_ms=row.deleted_ms,
+        adopted=row.adopted,
+        revisions=dict(row.revisions),
+    )

@@ -78,10 +78,8 @@ class StartupProgress:
         if not latest:
             return ""
         logs, logs_left = sum(report.logs for report in latest), sum(report.logs_left for report in latest)
-        segments, left_bytes = (
-            sum(report.segments_left for report in latest),
-            sum(report.bytes_left for report in latest),
-        )
+        segments = sum(report.segments_left for report in latest)
+        left_bytes = sum(report.bytes_left for report in latest)
         text = f"opening logs: {logs - logs_left} of {logs} done"
         if segments:
             text += f", {counted(segments, 'segment')} and {left_bytes / MIB:.0f} MiB left to recover"

@@ -32,6 +32,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon import registry_state
 from tierd.daemon.reporting import MetadataBackupClient
 from tierd.daemon.startup.data_directories import advise_lost, remove_markers
+from tierd.daemon.startup.disaster_recovery import to_topic_state
 from tierd.daemon.startup.kafka_metadata import (
     apply_topic_settings,
     import_access,
@@ -44,7 +45,6 @@ from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.repair_reports import quarantine_batches, report_notes
 from tierd.daemon.tierer.client import TiererClient
 from tierd.mirror.saved_state import SavedState
-from tierd.reader.catalog.remote_segment import TopicState
 from tierd.reader.inventory.archive_contents import has_recovery_points
 from tierd.remote.errors import KeyMissing
 from tierd.remote.format.claims import CutRecord, read_cut_record
@@ -90,15 +90,7 @@ class Promotion:
                 await asyncio.to_thread(partitions.registry.update, row)
                 topic.row = row
                 partitions.configure(topic, row.settings, None)
-            state = TopicState(
-                topic=row.name,
-                topic_id=row.id,
-                partitions=row.partitions,
-                config=dict(row.config),
-                created_ms=row.created_ms,
-                adopted=False,
-                revisions=dict(row.revisions),
-            )
+            state = to_topic_state(row)
             assert tierer.local_state is not None
             tierer.local_state.record_adopted([state])
             tierer.local_state.topic_changed(state)

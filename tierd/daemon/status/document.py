@@ -4,7 +4,7 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict
-from typing import Any, TypedDict
+from typing import Any
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -31,20 +31,11 @@ from tierd.daemon.status.queries import (
 )
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient
-from tierd.status.document import TIERER_WAIT_S, BucketRow, FleetStatus, Row, StatusDocument
+from tierd.status.document import TIERER_WAIT_S, FleetStatus, StatusDocument
 from tierd.status.problems import build_failure_row
 from tierd.status.retention import describe_clock_note
 from tierd.status.summary import Summary
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
-
-
-class _ConditionKeys(TypedDict):
-    """The keys of `StatusDocument` that only the uploading tierer knows. None means that they are unknown."""
-
-    bucket: BucketRow | None
-    deleted_topics: Sequence[Row] | None
-    deleted_records: Sequence[Row] | None
-    unverified: Sequence[Row] | None
 
 
 async def collect_status(
@@ -81,19 +72,22 @@ async def collect_status(
     await add_logged_offsets(broker, of_broker["partitions"])
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))
     excluded_rows = None if excluded is None else await _build_rows(excluded, lambda topic: topic.row())
-    condition_keys = await _build_condition_keys(conditions, has_uploader=uploader is not None)
+    deleted_records = None if conditions is None else await _build_rows(conditions.deleted_records, asdict)
     health = monitor.health(await scan_problems(broker.partitions))
     failing, degraded = monitor.list_conditions()
     clock_note = describe_clock_note(broker.components.clock_guard.check())
     pause = None if tierer is None else tierer.heartbeat.health.pause
-    return {
+    document: StatusDocument = {
         "recovery_point": recovery.row(broker.partitions.clock.now_ms()),
         "wal": build_wal_row(broker, of_broker["partitions"]),
         **of_broker,
         **fleet_keys,
         "failures": failure_rows,
         "excluded_topics": excluded_rows,
-        **condition_keys,
+        "bucket": None,
+        "deleted_topics": [] if uploader is None else None,
+        "deleted_records": deleted_records,
+        "unverified": None,
         "outage": None if outage is None else str(outage),
         "starting": False,
         "pause": None if pause is None else pause.row(),
@@ -110,18 +104,11 @@ async def collect_status(
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.health.pin_space],
     }
-
-
-async def _build_condition_keys(conditions: m.Conditions | None, *, has_uploader: bool) -> _ConditionKeys:
-    if conditions is None:
-        deleted_topics: list[Row] | None = None if has_uploader else []
-        return {"bucket": None, "deleted_topics": deleted_topics, "deleted_records": None, "unverified": None}
-    return {
-        "bucket": {"notes": list(conditions.notes), "delete_refused": list(map(asdict, conditions.refused))},
-        "deleted_topics": list(map(asdict, conditions.deleted_topics)),
-        "deleted_records": await _build_rows(conditions.deleted_records, asdict),
-        "unverified": [item.row() for item in conditions.unverified],
-    }
+    if conditions is not None:
+        document["bucket"] = {"notes": list(conditions.notes), "delete_refused": list(map(asdict, conditions.refused))}
+        document["deleted_topics"] = list(map(asdict, conditions.deleted_topics))
+        document["unverified"] = [item.row() for item in conditions.unverified]
+    return document
 
 
 async def _build_rows[Item, Built](items: Sequence[Item], build: Callable[[Item], Built]) -> list[Built]:

@@ -14,7 +14,15 @@ from tierd.broker.monitoring.problems import describe_throttling, list_problems,
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
-from tierd.daemon.http.metrics import Distribution, Health, HealthState, Sample, broker_samples, partition_samples
+from tierd.daemon.http.metrics import (
+    Distribution,
+    Health,
+    HealthState,
+    Sample,
+    broker_samples,
+    partition_samples,
+    to_seconds,
+)
 from tierd.daemon.status.queries import (
     POLLED_MAX_AGE_MS,
     all_failures,
@@ -162,11 +170,10 @@ class HealthMonitor:
             if expires_ms < self._broker.partitions.clock.now_ms()
         ]
         if self._tierer is not None:
+            health = self._tierer.heartbeat.health
             degraded += self._list_bucket_conditions(self._tierer)
-            degraded += [
-                space.detail for space in self._tierer.heartbeat.health.pin_space if space.is_low and space.detail
-            ]
-            degraded += self._tierer.heartbeat.health.blocking_conditions
+            degraded += [space.detail for space in health.pin_space if space.is_low and space.detail]
+            degraded += health.blocking_conditions
         settings = self._broker.settings
         is_clock_reported = self._tierer is not None and mode_of(settings).writes_bucket  # as a failure of retention
         if not is_clock_reported and (alarm := describe_clock_alarm(self._broker.components.clock_guard.check())):
@@ -251,24 +258,26 @@ class HealthMonitor:
         }
         return [
             Sample("tierd_upload_failures", counters.failed_uploads),
-            Sample("tierd_last_verify_success_timestamp_seconds", None if verified_ms is None else verified_ms / 1000),
+            Sample("tierd_last_verify_success_timestamp_seconds", to_seconds(verified_ms)),
             *(Sample("tierd_s3_request_duration_seconds", value, (name,)) for name, value in durations.items()),
         ]
 
     def _process_samples(self) -> list[Sample]:
-        broker, counters = self._broker, self._broker.counters
+        broker, sessions = self._broker, self._broker.components.fetch_sessions
         return [
             Sample("tierd_up", 1),
             Sample("tierd_build_info", 1, (__version__,)),
             Sample("tierd_owner_epoch", broker.partitions.epoch),
             Sample("tierd_partitions", self._partition_count),
             Sample("tierd_connections", broker.server.connections),
-            *broker_samples(counters, lambda key: ApiKey(key).name),
+            *broker_samples(broker.counters, lambda key: ApiKey(key).name),
             *(
                 Sample("tierd_tls_certificate_expiry_timestamp_seconds", expires_ms / 1000, (name,))
                 for name, expires_ms in broker.listeners.expiries_ms.items()
             ),
-            *self._session_samples(),
+            Sample("tierd_fetch_sessions", len(sessions)),
+            Sample("tierd_fetch_session_partitions", sessions.partitions),
+            Sample("tierd_fetch_session_evictions", sessions.evicted),
             *self._directory_samples(),
             *self._tier_samples(),
             *self._source_samples(),
@@ -279,12 +288,6 @@ class HealthMonitor:
             yield Sample("tierd_source_up", int(source.error is None))
             yield Sample("tierd_source_fetched_bytes", source.progress.fetched_bytes)
             yield Sample("tierd_source_throttle_seconds", source.progress.throttled_ms / 1000)
-
-    def _session_samples(self) -> Iterator[Sample]:
-        sessions = self._broker.components.fetch_sessions
-        yield Sample("tierd_fetch_sessions", len(sessions))
-        yield Sample("tierd_fetch_session_partitions", sessions.partitions)
-        yield Sample("tierd_fetch_session_evictions", sessions.evicted)
 
     def _directory_samples(self) -> Iterator[Sample]:
         for directory in self._broker.partitions.data_dirs:
@@ -327,9 +330,9 @@ def _describe_full_state_directory(path: Path) -> Iterator[str]:
 
 
 def _pin_space_samples(space: PinSpace) -> Iterator[Sample]:
-    label, time_left_ms = (space.directory,), space.time_left_ms
+    label = (space.directory,)
     yield Sample("tierd_pin_space_low", int(space.is_low), label)
-    yield Sample("tierd_pin_time_left_seconds", None if time_left_ms is None else time_left_ms / 1000, label)
+    yield Sample("tierd_pin_time_left_seconds", to_seconds(space.time_left_ms), label)
 
 
 def _usage_samples(row: UsageRow) -> Iterator[Sample]:

@@ -1,7 +1,7 @@
 """Collects the parts of the status that the broker and the tierer have together."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 from tierd.base.clock import Clock
@@ -10,7 +10,7 @@ from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, list_unacknowledged_topics, unarchived_partitions
 from tierd.config.modes import Mode, mode_of
-from tierd.daemon.http.metrics import Sample
+from tierd.daemon.http.metrics import Sample, to_seconds
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient
 from tierd.remote.format.failures import Failure, Operation, is_unavailability
@@ -30,11 +30,13 @@ async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[lis
     """Return the archiving failures of the broker and the tierer, and the health problems to report for them.
 
     The problems cover only the metadata backups and the tierer; the broker reports its unarchived partitions itself.
+    Refused deletes have their own list in the status document.
     """
     if tierer is None:
         return [], []
     remote = [*export_failures(broker), *(await tierer.query(m.get_failures()) or ())]
-    return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
+    problems = [Problem.of_failure(row) for row in remote if row.operation is not Operation.REFUSED_DELETE]
+    return [*unarchived_partitions(broker.partitions), *remote], problems
 
 
 async def query_outage(tierer: TiererClient | None) -> Outage | None:
@@ -63,11 +65,6 @@ def export_failures(broker: Broker) -> list[Failure]:
     Failures to write those backups to the bucket are recorded by the tierer.
     """
     return [export.failure for export in broker.components.exports if export.failure is not None]
-
-
-def _problems(failures: Iterable[Failure]) -> list[Problem]:
-    """Convert failures to problems, except refused deletes, which have their own list in the status document."""
-    return [Problem.of_failure(failure) for failure in failures if failure.operation is not Operation.REFUSED_DELETE]
 
 
 # --- Collects the bucket usage and its price, for `tierd cost` and the status page.
@@ -205,11 +202,7 @@ def list_wal_problems(broker: Broker, tierer: TiererClient | None) -> list[Probl
 
 def build_wal_samples(row: WalRow | None) -> Iterator[Sample]:
     if row is not None:
-        yield Sample("tierd_wal_interval_seconds", _to_seconds(row["interval_ms"]))
-        yield Sample("tierd_wal_last_cut_timestamp_seconds", _to_seconds(row["last_cut_ms"]))
-        yield Sample("tierd_wal_at_risk_seconds", _to_seconds(row["at_risk_ms"]))
+        yield Sample("tierd_wal_interval_seconds", to_seconds(row["interval_ms"]))
+        yield Sample("tierd_wal_last_cut_timestamp_seconds", to_seconds(row["last_cut_ms"]))
+        yield Sample("tierd_wal_at_risk_seconds", to_seconds(row["at_risk_ms"]))
         yield Sample("tierd_wal_behind_partitions", len(row["behind"]))
-
-
-def _to_seconds(value_ms: int | None) -> float | None:
-    return None if value_ms is None else value_ms / 1000

@@ -122,13 +122,11 @@ async def _send_status(tierer: BaseTierer, call: Call) -> None:
 
 
 async def _explain(tierer: BaseTierer, part: PartitionId) -> m.Explanations:
-    return m.Explanations(*explain_partition(tierer, part))
+    return explain_partition(tierer, part)
 
 
-def explain_partition(
-    tierer: BaseTierer, part: PartitionId
-) -> tuple[Explanation | None, Explanation | None, Explanation | None]:
-    """Return the three fields of `Explanations` for a partition. Raises UsageError if the partition is unknown."""
+def explain_partition(tierer: BaseTierer, part: PartitionId) -> m.Explanations:
+    """Raises UsageError if the partition is unknown."""
     context, catalog, now_ms = tierer.context, tierer.context.catalog, tierer.context.clock.now_ms()
     view, row = context.views.get(part), catalog.partition(part)
     copy = tierer.explain_without_view(part) if view is None else None

@@ -2,20 +2,22 @@
 
 from functools import partial
 
+from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.assembly import (
     GapPredicate,
     ReadHandlers,
     call_after_outages,
     open_reader,
-    register_archive_handlers,
-    register_poller_handlers,
+    read_kafka_topics,
     serve_recovery_status,
 )
 from tierd.daemon.tierer.process import TiererProcess
 from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.bucket_poller import BucketPoller
 from tierd.reader.listing.page_loader import PageLoader
+from tierd.remote.format.node_reports import read_nodes
 from tierd.remote.format.segment.keyring import load_key_ring
+from tierd.remote.format.views import ArchivedTopic
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
 lazy from tierd.reader.wal.follower import WalFollower
@@ -32,7 +34,13 @@ async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) 
     reader.check_lookup = inventory.check_lookup
     process.cleanup.callback(resources.store.close)
     call_after_outages(resources, poller.retry_failed_scan)
-    register_archive_handlers(process, poller)
+
+    async def open_archive() -> tuple[ArchivedTopic, ...]:
+        topics = await poller.open()
+        process.spawn(poller.run())
+        return topics
+
+    process.rpc.register(m.open_archive.handled_by(open_archive))
 
 
 def serve_inventory(
@@ -58,6 +66,25 @@ def serve_inventory(
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
-    register_poller_handlers(process, poller)
+    _register_poller_handlers(process, poller)
     serve_recovery_status(process, options, poller.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
     return reader, poller
+
+
+def _register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
+    async def poll_topics() -> m.TopicChanges:
+        return m.TopicChanges(
+            *await poller.wait_for_changes(), complete=poller.is_drained, awaits_bucket=poller.awaits_bucket
+        )
+
+    async def get_fleet() -> m.Fleet:
+        bucket = poller.bucket
+        unreadable: dict[int, str] = {}
+        nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys, unreadable.__setitem__)))
+        return m.Fleet(nodes, poller.owners, unreadable)
+
+    process.rpc.register(
+        m.poll_topics.handled_by(poll_topics),
+        m.get_fleet.handled_by(get_fleet),
+        m.get_kafka_topic.handled_by(lambda topic_id: read_kafka_topics(poller.bucket, topic_id)),
+    )

@@ -18,7 +18,7 @@ from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteReads
 from tierd.reader.inventory.recovery_point import RecoveryReader
 from tierd.remote.format.kafka_snapshots import KafkaTopicFile, read_kafka_topic_settings
-from tierd.remote.format.node_reports import MARGIN_MS, NodeReport, read_nodes
+from tierd.remote.format.node_reports import MARGIN_MS, NodeReport
 from tierd.remote.format.views import ArchivedTopic
 from tierd.remote.stores.factory import Bucket
 from tierd.status.problems import Problem
@@ -26,7 +26,6 @@ from tierd.status.recovery_point import RecoveryState, RecoveryStatus, find_reco
 from tierd.storage.view import LogSlice
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
-lazy from tierd.reader.inventory.bucket_poller import BucketPoller
 lazy from tierd.tiering.engine.base_tierer import BaseTierer
 lazy from tierd.tiering.erase.own_eraser import OwnEraser
 lazy from tierd.watch.commands.eraser import WatchEraser
@@ -118,11 +117,10 @@ async def _fit_cache_periodically(process: TiererProcess, options: TiererOptions
 class ReadHandlers:
     """Serves reads as descriptors of cache files, which stay reserved until the broker releases or cancels the read.
 
-    *on_corrupt* receives the partition and the key of an object that a read found corrupt or missing. Without it, the
-    read only fails; in the modes that poll the bucket, a later scan shows what remains of the partition.
+    *on_corrupt* receives the partition and the key of an object that a read found corrupt or missing.
     """
 
-    def __init__(self, reader: RemoteReads, on_corrupt: Callable[[PartitionId, str], None] | None = None) -> None:
+    def __init__(self, reader: RemoteReads, on_corrupt: Callable[[PartitionId, str], None]) -> None:
         self._reader = reader
         self._on_corrupt = on_corrupt
         self._unreleased: dict[int, LogSlice] = {}
@@ -141,26 +139,20 @@ class ReadHandlers:
     ) -> m.ReadResult:
         try:
             data = await self._reader.read(
-                part,
-                offset,
-                max_bytes=max_bytes,
-                stop=stop,
-                committed=committed,
-                following=True,
+                part, offset, max_bytes=max_bytes, stop=stop, committed=committed, following=True
             )
         except CorruptFile as error:
-            if self._on_corrupt is not None:
-                self._on_corrupt(part, error.where)
+            self._on_corrupt(part, error.where)
             raise
         call.reply_fds = list(dict.fromkeys(span.fd for result in (data, *data.following) for span in result.spans))
         fd_indexes = {fd: index for index, fd in enumerate(call.reply_fds)}
 
-        def spans_of(result: LogSlice) -> tuple[m.ReadSpan, ...]:
-            return tuple(m.ReadSpan(fd_indexes[span.fd], span.position, span.length) for span in result.spans)
+        def describe(result: LogSlice) -> m.ReadSlice:
+            spans = tuple(m.ReadSpan(fd_indexes[span.fd], span.position, span.length) for span in result.spans)
+            return m.ReadSlice(spans, result.aborted, result.stop)
 
         self._unreleased[call.id] = data
-        following = tuple(m.FollowingRead(spans_of(result), result.aborted, result.stop) for result in data.following)
-        return m.ReadResult(call.id, spans_of(data), data.aborted, data.stop, following)
+        return m.ReadResult(call.id, tuple(map(describe, (data, *data.following))))
 
     def _release(self, read_id: int) -> None:
         if (data := self._unreleased.pop(read_id, None)) is not None:
@@ -256,35 +248,6 @@ class RecoveryHandler:
                 return await self._advance(status)
         except TierdError, OSError:
             return status
-
-
-# --- RPC handlers that report the topics found by polling the bucket, in archive mode and watch mode.
-def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
-    async def poll_topics() -> m.TopicChanges:
-        return m.TopicChanges(
-            *await poller.wait_for_changes(), complete=poller.is_drained, awaits_bucket=poller.awaits_bucket
-        )
-
-    async def get_fleet() -> m.Fleet:
-        bucket = poller.bucket
-        unreadable: dict[int, str] = {}
-        nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys, unreadable.__setitem__)))
-        return m.Fleet(nodes, poller.owners, unreadable)
-
-    process.rpc.register(
-        m.poll_topics.handled_by(poll_topics),
-        m.get_fleet.handled_by(get_fleet),
-        m.get_kafka_topic.handled_by(lambda topic_id: read_kafka_topics(poller.bucket, topic_id)),
-    )
-
-
-def register_archive_handlers(process: TiererProcess, poller: BucketPoller) -> None:
-    async def open_archive() -> tuple[ArchivedTopic, ...]:
-        topics = await poller.open()
-        process.spawn(poller.run())
-        return topics
-
-    process.rpc.register(m.open_archive.handled_by(open_archive))
 
 
 # --- Reads Kafka's topic settings from the bucket for `tierd topics`, in mirror, watch and archive mode.

@@ -61,7 +61,7 @@ class TiererClient:
     ) -> None:
         """*spawned* is a process that already runs *command*. It becomes the first tierer."""
         self._spawned = spawned
-        self._options = options
+        self.options = options
         self.running = asyncio.Event()
         """Set while a tierer is open."""
         self._child = ChildProcess("the tierer", command, clock, RemoteUnavailable, self.running.clear)
@@ -103,7 +103,7 @@ class TiererClient:
     async def _start_process[Reply](self, session: Session[Reply]) -> Reply:
         spawned, self._spawned = self._spawned, None
         await self._child.start(spawned)
-        await self.rpc.call(m.configure(self._options))
+        await self.rpc.call(m.configure(self.options))
         return await session.open()
 
     async def _ping(self) -> m.Health:
@@ -148,7 +148,7 @@ class TiererClient:
 
     async def reconfigure(self, options: TiererOptions) -> None:
         """Apply the settings that can change at run time. A restarted tierer uses all of *options*."""
-        self._options = options
+        self.options = options
         try:
             await self.rpc.call(m.reconfigure(options))
         except RemoteUnavailable:
@@ -171,10 +171,6 @@ class TiererClient:
             self._child.disconnect()
         await self._child.reap()
         self.rpc.stop_serving()
-
-    @property
-    def options(self) -> TiererOptions:
-        return self._options
 
     @property
     def pid(self) -> int | None:
@@ -265,19 +261,18 @@ class TiererClient:
             if self._child.channel is channel:  # a restarted tierer does not know this read
                 self.rpc.notify(m.release_read(reply.read_id))
 
-        def to_slice(result: m.ReadResult | m.FollowingRead) -> LogSlice:
+        def to_slice(result: m.ReadSlice) -> LogSlice:
             spans = tuple(FileSpan(fds[span.fd_index], span.position, span.length) for span in result.spans)
             return LogSlice(spans, sum(span.length for span in spans), result.aborted, result.stop)
 
-        results: list[m.ReadResult | m.FollowingRead] = [reply, *reply.following]
         # The kernel discards passed file descriptors that would exceed this process's open file limit.
-        if any(span.fd_index >= len(fds) for result in results for span in result.spans):
+        if any(span.fd_index >= len(fds) for result in reply.slices for span in result.spans):
             release()
             raise RemoteUnavailable(
                 "remote read failed: the broker reached its open file limit (RLIMIT_NOFILE); raise LimitNOFILE in "
                 "the systemd unit, or `ulimit -Hn`"
             )
-        records, *following = map(to_slice, results)
+        records, *following = map(to_slice, reply.slices)
         records.following, records.on_release = tuple(following), release
         return records
 
@@ -441,13 +436,11 @@ class Heartbeat:
         """A description of the current problem with the tierer or the bucket, or None."""
         if self.unresponsive_reason is not None:
             return self.unresponsive_reason
-        if (
-            self.health.outage is not None
-            and self.health.bucket_unresponsive_ms >= self._timeouts.bucket_report_after_ms
-        ):
-            return str(self.health.outage)
-        if self.health.oldest_call_ms >= 2 * self._timeouts.bucket_report_after_ms:
-            return f"a bucket request has been in flight for {self.health.oldest_call_ms // 1000} s"
+        health, limit_ms = self.health, self._timeouts.bucket_report_after_ms
+        if health.outage is not None and health.bucket_unresponsive_ms >= limit_ms:
+            return str(health.outage)
+        if health.oldest_call_ms >= 2 * limit_ms:
+            return f"a bucket request has been in flight for {health.oldest_call_ms // 1000} s"
         return None
 
     async def run(self) -> None:

@@ -118,8 +118,8 @@ class ReadSpan:
 
 
 @dataclass(frozen=True)
-class FollowingRead:
-    """The result of a sequential consumer's next read. See `LogSlice.following`."""
+class ReadSlice:
+    """A `LogSlice` in transit."""
 
     spans: tuple[ReadSpan, ...]
     aborted: tuple[AbortedTxn, ...]
@@ -129,10 +129,8 @@ class FollowingRead:
 @dataclass(frozen=True)
 class ReadResult:
     read_id: int
-    spans: tuple[ReadSpan, ...]
-    aborted: tuple[AbortedTxn, ...]
-    stop: int | None
-    following: tuple[FollowingRead, ...] = ()
+    slices: tuple[ReadSlice, ...]
+    """The requested one, and then those of a sequential consumer's next reads. See `LogSlice.following`."""
 
 
 @Procedure
@@ -308,19 +306,11 @@ def preview_change(logs: tuple[ChangedLog, ...], /, *, delete_all: bool) -> tupl
     """For `tierd topics alter` and `delete`: return what the change removes from each of the *logs*."""
 
 
-@dataclass(frozen=True)
-class Explanations:
-    """The reply to `explain_partition`: why segments have not been uploaded, evicted or deleted yet.
+Explanations = tuple[Explanation | None, Explanation | None, Explanation | None]
+"""Why the next segment has not been uploaded, the oldest local one evicted, and the oldest remote one deleted.
 
-    A field is None if the partition has no such segment.
-    """
-
-    copy: Explanation | None
-    """Why the next segment has not been uploaded."""
-    local: Explanation | None
-    """Why the oldest local segment has not been evicted."""
-    remote: Explanation | None
-    """Why the oldest remote segment has not been deleted."""
+An element is None if the partition has no such segment.
+"""
 
 
 @Procedure

@@ -130,7 +130,7 @@ class OwnModeHandlers:
             m.topic_removed.handled_by(tierer.topic_removed),
             m.copy.handled_with_call(self._copy),
             m.plan_copy.handled_by(tierer.copy_command.plan_copy),
-            m.get_upload_totals.handled_by(self._read_upload_totals),
+            m.get_upload_totals.handled_by(lambda: (tierer.scheduler.totals.segments, tierer.scheduler.totals.bytes)),
             m.evict.handled_with_call(self._evict),
             m.get_producer_state.handled_by(tierer.seed),
             m.compare_segments.handled_by(tierer.compare_segments),
@@ -165,10 +165,6 @@ class OwnModeHandlers:
     async def _copy(self, call: Call, *, wait: bool, timeout_ms: int | None, roll: bool) -> CommandResult:
         command = self._tierer.copy_command
         return await command.copy(wait=wait, roll=roll, timeout_ms=timeout_ms, report=call.send_progress)
-
-    async def _read_upload_totals(self) -> tuple[int, int]:
-        totals = self._tierer.scheduler.totals
-        return totals.segments, totals.bytes
 
     async def _evict(self, call: Call, *, dry: bool) -> CommandResult:
         command = self._tierer.evict_command

@@ -32,7 +32,6 @@ from tierd.remote.format.segment.keyring import KeyRing
 from tierd.remote.stores.factory import Bucket, create_limits, open_store, update_limits
 from tierd.remote.stores.http.retry import describe_endpoint
 from tierd.remote.wrappers.availability import MonitoredStore
-from tierd.remote.wrappers.rate_limits import RateLimits
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -76,40 +75,51 @@ class TiererProcess:
         )
 
     async def open_resources(self, options: TiererOptions, ring: KeyRing, *, read_only: bool = False) -> Resources:
-        """Open the catalog and the bucket, and register the bucket's health, rate limits and usage counters."""
-        resources = await open_resources(options, ring, self.clock, self.disk, read_only=read_only)
-        usage, calls = resources.usage, resources.store.calls
-        OUTAGE_LOG_FILTER.is_outage = lambda: resources.outages.is_active
+        """Lock the state directory, open the catalog and the bucket, and register the bucket's handlers and hooks.
+
+        Raises TierdError or OSError.
+        """
+        remote, clock = options.remote, self.clock
+        assert remote.url is not None
+        await _take_lock(options.state_dir / TIERER_LOCK, options.lock_wait_ms, clock)
+        catalog = open_catalog(options.state_dir / CATALOG)
+        usage = UsageTracker.start(options.state_dir / USAGE, clock, remote.url)
+        limits = create_limits(remote, clock)
+        plain = open_store(
+            remote.url, remote, disk=self.disk, clock=clock, meter=usage.meter, limits=limits, as_of_ms=options.as_of_ms
+        )
+        catalog.use_prefix(plain.keys)
+        endpoint = getattr(plain.store, "endpoint_url", None)  # importing the classes that have one is slow
+        outages = OutageDetector(remote.url if endpoint is None else describe_endpoint(endpoint), clock)
+        store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock, outages)
+        bucket, calls = replace(plain, store=store, ring=ring, limits=limits), store.calls
+        limits.told.append(calls.went_on)
+        OUTAGE_LOG_FILTER.is_outage = lambda: outages.is_active
 
         async def get_usage(month: str | None, *, since_start: bool, by_topic: bool) -> tuple[UsageRow, ...]:
             rows = tuple(usage.since_start()) if since_start else await usage.rows(month)
             return rows if by_topic else sum_by_operation(rows)
 
         async def get_protection(*, includes_owner: bool, must_decide: bool) -> Protection:
-            read = partial(
-                read_protection,
-                resources.bucket,
-                includes_owner=includes_owner,
-                must_decide=must_decide,
-            )
-            return await resources.bucket.transfers.run(read)
+            read = partial(read_protection, bucket, includes_owner=includes_owner, must_decide=must_decide)
+            return await bucket.transfers.run(read)
 
         def add_health(health: m.Health) -> m.Health:
             return replace(
                 health,
                 bucket_unresponsive_ms=calls.silent_ms,
                 oldest_call_ms=calls.oldest_ms,
-                outage=resources.outages.current(calls.silent_ms),
+                outage=outages.current(calls.silent_ms),
                 latencies=usage.meter.latencies.snapshot(),
             )
 
         self.rpc.register(m.get_usage.handled_by(get_usage))
         self.rpc.register(m.read_protection.handled_by(get_protection))
-        self.rpc.register(m.get_bucket_time.handled_by(resources.bucket.independent_time_ms))
+        self.rpc.register(m.get_bucket_time.handled_by(bucket.independent_time_ms))
         self.health_hooks.append(add_health)
-        self.reconfigure_hooks.append(lambda changed: update_limits(resources.limits, changed.remote))
+        self.reconfigure_hooks.append(lambda changed: update_limits(limits, changed.remote))
         self.cleanup.push_async_callback(usage.close)
-        return resources
+        return Resources(catalog, store, bucket, outages)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run *work* until `stop`. If it raises an exception, the process exits."""
@@ -157,34 +167,10 @@ _LOCK_RETRY_S = 0.1
 @dataclass(frozen=True, slots=True)
 class Resources:
     catalog: Catalog
-    usage: UsageTracker
     store: MonitoredStore
     bucket: Bucket
     """Wraps `store`."""
-    limits: RateLimits
-    """The rate limits of `store`."""
     outages: OutageDetector
-
-
-async def open_resources(
-    options: TiererOptions, ring: KeyRing, clock: Clock, disk: Disk, *, read_only: bool
-) -> Resources:
-    """Lock the state directory and open everything. Raises TierdError or OSError."""
-    remote, state_dir = options.remote, options.state_dir
-    assert remote.url is not None
-    await _take_lock(state_dir / TIERER_LOCK, options.lock_wait_ms, clock)
-    catalog = open_catalog(state_dir / CATALOG)
-    usage = UsageTracker.start(state_dir / USAGE, clock, remote.url)
-    limits = create_limits(remote, clock)
-    plain = open_store(
-        remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits, as_of_ms=options.as_of_ms
-    )
-    catalog.use_prefix(plain.keys)
-    endpoint = getattr(plain.store, "endpoint_url", None)  # importing the classes that have one is slow
-    outages = OutageDetector(remote.url if endpoint is None else describe_endpoint(endpoint), clock)
-    store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock, outages)
-    limits.told.append(store.calls.went_on)
-    return Resources(catalog, usage, store, replace(plain, store=store, ring=ring, limits=limits), limits, outages)
 
 
 def open_catalog(path: Path) -> Catalog:
@@ -217,7 +203,7 @@ async def _take_lock(path: Path, wait_ms: int, clock: Clock) -> None:
         await asyncio.sleep(_LOCK_RETRY_S)
 
 
-def reader_options(options: TiererOptions, *, skip_gaps: bool = False) -> ReaderOptions:
+def reader_options(options: TiererOptions, *, skip_gaps: bool) -> ReaderOptions:
     remote = options.remote
     return ReaderOptions(
         first_bytes=remote.first_range_bytes,

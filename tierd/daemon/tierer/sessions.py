@@ -1,10 +1,10 @@
 """The broker's side of each mode: opens the tierer, and passes its topics and partitions to the broker."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.topics.read_only_modes import ArchivedTopics, WatchedTopics
 from tierd.config.topic_changes import RevisedConfig
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import LocalStateCache, TiererClient
@@ -17,7 +17,7 @@ from tierd.watch.partition_updates import with_ends
 
 
 # --- The broker's side of uploading its own logs: has the bucket's earlier writers fenced, and serves RPC callbacks.
-# The other side is `own_handlers`. Event loop only.
+# The other side is `own.py`. Event loop only.
 class OwnSession:
     """The broker's session with the tierer in own mode: it has the bucket claimed and serves the tierer's callbacks.
 
@@ -97,17 +97,12 @@ class OwnSession:
 
 
 # --- Passes the topics found in the bucket to the broker, which serves them read-only (archive mode). Event loop only.
-class TopicSink(Protocol):
-    """The broker component that serves the bucket's topics to clients."""
-
-    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
-        """Add or update *topics*, and remove the topics whose ids are in *removed*."""
 
 
 class TopicMirror:
     """Applies the bucket poller's results to the client and to the broker. Watch mode uses it too."""
 
-    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
+    def __init__(self, client: TiererClient, sink: ArchivedTopics | WatchedTopics) -> None:
         self._client = client
         self._sink = sink
         self.topics: dict[Uuid, ArchivedTopic] = {}
@@ -131,7 +126,7 @@ class TopicMirror:
 
 
 class ArchiveSession:
-    def __init__(self, client: TiererClient, sink: TopicSink) -> None:
+    def __init__(self, client: TiererClient, sink: ArchivedTopics) -> None:
         self._client = client
         self._mirror = TopicMirror(client, sink)
         client.subscribe(m.poll_topics(), self._mirror.apply, "the bucket")
@@ -148,28 +143,10 @@ class ArchiveSession:
 
 
 # --- Passes the bucket's topics and the Kafka broker's replicas to tierd's broker in watch mode. Event loop only.
-class TailTracker(Protocol):
-    """The broker component that tracks the partitions at whose end consumers are waiting."""
-
-    on_change: Callable[[tuple[PartitionId, ...]], None]
-    """Called with all of those partitions whenever the set changes."""
-
-
-class ReplicaSink(TopicSink, Protocol):
-    """The broker component that serves both the bucket's topics and Kafka's local files to clients."""
-
-    @property
-    def tails(self) -> TailTracker: ...
-
-    def mark_bucket_known(self) -> None:
-        """Record that all topics in the bucket have been reported."""
-
-    def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
-        """Add or update the local replicas *partitions*, and remove those in *removed*."""
 
 
 class WatchSession:
-    def __init__(self, client: TiererClient, sink: ReplicaSink) -> None:
+    def __init__(self, client: TiererClient, sink: WatchedTopics) -> None:
         self._client = client
         self._sink = sink
         self._mirror = TopicMirror(client, sink)

@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.ipc.rpc import Notice, Procedure, Request, RpcPeer
+from tierd.ipc.rpc import Notice, Procedure, RpcPeer
 from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, PartitionUpdate
+lazy from tierd.daemon.tierer.client import TiererClient
 lazy from tierd.tiering.upload.scheduler import UploadScheduler
 lazy from tierd.tiering.wal.writer import WalWriter
 
@@ -39,21 +39,12 @@ def request_logging(parts: tuple[PartitionId, ...], /) -> None: ...
 def set_wal_barrier() -> int: ...
 
 
-class _Tierer(Protocol):
-    rpc: RpcPeer
-
-    @property
-    def ready(self) -> bool: ...
-
-    async def call[Reply](self, request: Request[Reply]) -> Reply: ...
-
-
 class WalClient:
     """Implements the broker's `WalTier`, where its methods are documented."""
 
     def __init__(
         self,
-        tierer: _Tierer,
+        tierer: TiererClient,
         log_again: Callable[[Iterable[PartitionId]], None],
         set_barrier: Callable[[], Awaitable[int]],
     ) -> None:

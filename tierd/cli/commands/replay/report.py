@@ -11,7 +11,7 @@ from tierd.base.errors import Exit, RemoteUnavailable, TierdError
 from tierd.base.text import counted, printable
 from tierd.cli.common.output import plain_table, print_json
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
-from tierd.cli.common.recoveries import NextStep, format_steps, to_steps_json
+from tierd.cli.common.recoveries import NextStep, format_steps
 from tierd.kafka_client.admin import describe_names
 from tierd.reader.wal.view_scope import WalReport
 from tierd.recovery.replay.group_offsets import GroupOutcome
@@ -218,7 +218,7 @@ class Report:
             "unarchived_groups": dict(sorted(self.inventory.unarchived.items())),
             "access": self._describe_access(),
             "notes": self.notes,
-            "next_steps": to_steps_json(self.next_steps),
+            "next_steps": list(map(asdict, self.next_steps)),
         }
 
     def _describe_access(self) -> dict[str, Any]:

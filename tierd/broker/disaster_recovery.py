@@ -15,7 +15,6 @@ from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import partition_of
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
-from tierd.broker.groups.shard import CoordinatorNotAvailable
 from tierd.broker.partitions.data_dirs import NO_DIRECTORY
 from tierd.broker.partitions.log_startup import flush_log
 from tierd.broker.partitions.manager import PartitionManager, Topic
@@ -136,7 +135,7 @@ async def merge_groups(
     merge = BackupMerge(coordinator, offsets, end_of, file.taken_ms, is_same_log)
     changed: set[str] = set()
     for index, shared_end in (dict.fromkeys(by_index, 0) if shared_ends is None else shared_ends).items():
-        if await _try_load(coordinator, index):
+        if await coordinator.try_load(index):
             changed |= await merge.apply(index, by_index.get(index, ()), shared_end)
     await _flush_offsets_topic(partitions)
     return changed
@@ -162,7 +161,7 @@ async def reset_transactional_offsets(
     by_index = _split_by_partition(groups, count)
     reset = TransactionalReset(coordinator, offsets, partial(_find_end_offset, partitions), producer_ids)
     for index in range(count):
-        if await _try_load(coordinator, index):
+        if await coordinator.try_load(index):
             result.groups.update(await reset.apply(index, by_index.get(index, ())))
         else:
             result.unreadable.append(index)
@@ -177,8 +176,8 @@ async def lower_group_offsets(
     ends = {(one.name.topic, one.name.partition): _end_offset(one) for one in logs}
     groups: set[str] = set()
     for index in range(offsets.count() or 0):
-        if await _try_load(coordinator, index):
-            groups |= lower_offsets(coordinator, await coordinator.load(index), ends)
+        if shard := await coordinator.try_load(index):
+            groups |= lower_offsets(coordinator, shard, ends)
     await _flush_offsets_topic(partitions)
     return groups
 
@@ -188,14 +187,6 @@ def _split_by_partition(groups: Iterable[GroupOffsets], count: int) -> dict[int,
     for group in groups:
         by_index.setdefault(partition_of(group.group, count), []).append(group)
     return by_index
-
-
-async def _try_load(coordinator: GroupCoordinator, index: int) -> bool:
-    try:
-        await coordinator.load(index)
-    except CoordinatorNotAvailable:
-        return False
-    return True
 
 
 def _find_end_offset(partitions: PartitionManager, offset: GroupOffset) -> int | None:

@@ -9,6 +9,7 @@ import heapq
 import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -121,6 +122,12 @@ class GroupCoordinator:
         Raise CoordinatorNotAvailable on failure.
         """
         return await self._shards.get(index)
+
+    async def try_load(self, index: int) -> Shard | None:
+        """Like `load`, but return None on failure."""
+        with suppress(CoordinatorNotAvailable):
+            return await self.load(index)
+        return None
 
     def loaded(self, index: int) -> Shard | None:
         """Return the groups and offsets of `__consumer_offsets` partition *index* if they are already loaded."""

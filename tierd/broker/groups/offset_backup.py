@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple, Protocol
@@ -14,7 +13,7 @@ from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.common.ports import CutDemands, CutListener
 from tierd.broker.common.tasks import ClaimedStore, PeriodicBackup
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.shard import Commits, CoordinatorNotAvailable, Shard
+from tierd.broker.groups.shard import Commits, Shard
 from tierd.broker.topics.internal_topic import InternalTopic, iter_checked_records
 from tierd.protocol.offset_records import CommitKey, OffsetCommit, decode_key
 from tierd.remote.format.failures import Failure, Operation
@@ -163,8 +162,7 @@ class OffsetChanges(CutListener):
         if self._unloadable is None:
             indexes = range(self._offsets.count() or 0)
             for index in indexes:
-                with suppress(CoordinatorNotAvailable):
-                    await self._coordinator.load(index)
+                await self._coordinator.try_load(index)
             self._unloadable = [index for index in indexes if self._coordinator.loaded(index) is None]
 
     def on_cut(self, *, is_full: bool) -> CutDemands:

@@ -370,11 +370,7 @@ class TransactionalOffsets:
 
     async def ready(self, partition: int) -> bool:
         """Load this partition of `__consumer_offsets` if necessary. Return False if that fails."""
-        try:
-            await self._coordinator.load(partition)
-        except CoordinatorNotAvailable:
-            return False
-        return True
+        return await self._coordinator.try_load(partition) is not None
 
     def ended(self, partition: int, producer_id: int, *, commit: bool) -> None:
         """Apply or discard a transaction's offsets once its marker is in the log. The partition must be loaded."""

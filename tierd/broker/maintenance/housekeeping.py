@@ -291,7 +291,7 @@ class Housekeeping:
                 elif view.closed and view.closed[0].next_base <= start:
                     await self._in_thread(partition.log.start_moved(start))
             except (TierdError, OSError) as error:
-                self._retention_failed(partition, error)
+                self._partitions.handle_error(partition, error, "cannot apply retention")
         await self._move_log_starts(moving)
 
     async def _validated_log_start(self, partition: Partition, verdict: ClockVerdict) -> int:
@@ -307,13 +307,10 @@ class Housekeeping:
         failed = await self._partitions.log_starts.move(targets) if targets else {}
         for partition, start in targets.items():
             if partition in failed:
-                self._retention_failed(partition, failed[partition])
+                self._partitions.handle_error(partition, failed[partition], "cannot apply retention")
             elif not partition.is_gone:
                 log.info("retention moved the log start", extra={"partition": str(partition), "log_start": start})
                 self._mark_checkpoints_stale()
-
-    def _retention_failed(self, partition: Partition, error: TierdError | OSError) -> None:
-        self._partitions.handle_error(partition, error, "cannot apply retention")
 
     async def _in_thread(self, work: Callable[[], object]) -> None:
         """Run *work* in the flush thread. Disk errors are only logged, because the next tick retries."""

@@ -78,8 +78,7 @@ class CopyCommand:
         With *wait*, also write the heads and topic files, so that readers of the bucket see the uploaded segments.
         With *roll*, the closed segments no longer wait for compaction.
         """
-        refused = result_if_unclaimed(self._context.claim)
-        if refused is not None:
+        if (refused := result_if_unclaimed(self._context.claim)) is not None:
             return refused
         if roll:
             self._scheduler.planner.end_compaction_waits()
@@ -133,13 +132,13 @@ class CopyCommand:
         report: ProgressCallback,
     ) -> tuple[CommandOutcome, str]:
         while True:
-            refused = result_if_unclaimed(self._context.claim)
-            if refused is not None:
+            if (refused := result_if_unclaimed(self._context.claim)) is not None:
                 return refused.outcome, refused.detail
             busy = backlog.refresh()
             self._report_progress(backlog, initial_totals, report)
             if busy and all(self._keeps_failing(part, initial_failures.get(part, 0)) for part in busy):
-                return self._failure_outcome(next(iter(busy)))
+                error = self._scheduler.retries.error(next(iter(busy)))
+                return outcome_of(error), printable(str(error))
             if not busy:
                 stuck = [row for row in self._reports.unfinished() if _is_stuck(row, backlog)]
                 return (CommandOutcome.PINNED, stuck[0].waiting.detail) if stuck else (CommandOutcome.DONE, "")
@@ -165,10 +164,6 @@ class CopyCommand:
             no_response = f"the bucket has not responded for {age(store.calls.silent_ms)}"
             return CommandOutcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
         return CommandOutcome.TIMEOUT, detail
-
-    def _failure_outcome(self, part: PartitionId) -> tuple[CommandOutcome, str]:
-        error = self._scheduler.retries.error(part)
-        return outcome_of(error), printable(str(error))
 
     def _report_progress(self, backlog: CopyBacklog, initial_totals: UploadTotals, report: ProgressCallback) -> None:
         totals = self._scheduler.totals
@@ -382,8 +377,7 @@ class EvictCommand:
 
     async def evict(self, report: ProgressCallback) -> CommandResult:
         """Delete every local segment whose remote copy is committed and verified, regardless of local retention."""
-        refused = await self._check_evict_preconditions()
-        if refused is not None:
+        if (refused := await self._check_evict_preconditions()) is not None:
             return refused
         clock = self._context.clock
         segments = size = 0
@@ -421,12 +415,9 @@ class EvictCommand:
         return result_if_unclaimed(self._context.claim) or failed
 
     async def _check_evict_preconditions(self) -> CommandResult | None:
-        refused = result_if_unclaimed(self._context.claim)
-        if refused is not None:
+        if (refused := result_if_unclaimed(self._context.claim)) is not None:
             return refused
-        if not await self._context.ownership.verify():
-            unavailable = CommandResult(
-                outcome=CommandOutcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned
-            )
-            return result_if_unclaimed(self._context.claim) or unavailable
-        return None
+        if await self._context.ownership.verify():
+            return None
+        unavailable = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned)
+        return result_if_unclaimed(self._context.claim) or unavailable

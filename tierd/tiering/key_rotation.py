@@ -87,8 +87,10 @@ class KeyRotation:
             return await self._run(partial(self._rotate, report=report))
 
     async def _run(self, work: Callable[[str], Awaitable[CommandResult]]) -> CommandResult:
-        active, refusal = self._check_preconditions()
-        if refusal is not None:
+        if (active := self._context.bucket.ring.active) is None:
+            detail = "cannot rotate keys: no key is active (remote.encryption.key.active)"
+            return CommandResult(outcome=CommandOutcome.FAILED, detail=detail)
+        if (refusal := result_if_unclaimed(self._context.claim)) is not None:
             return refusal
         try:
             await self._context.pages.load_all()
@@ -192,14 +194,6 @@ class KeyRotation:
         return result_if_unclaimed(self._context.claim) or CommandResult(
             outcome=CommandOutcome.UNAVAILABLE, detail=str(error)
         )
-
-    def _check_preconditions(self) -> tuple[str, CommandResult | None]:
-        """Return the id of the active key, and the command's result if rotation is not possible now."""
-        active = self._context.bucket.ring.active
-        if active is None:
-            detail = "cannot rotate keys: no key is active (remote.encryption.key.active)"
-            return "", CommandResult(outcome=CommandOutcome.FAILED, detail=detail)
-        return active, result_if_unclaimed(self._context.claim)
 
     # --- blocking ----------------------------------------------------------------------------------------------------
     def _rewrap(self, row: CatalogSegment, active: str) -> None:

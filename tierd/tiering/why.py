@@ -18,8 +18,8 @@ from tierd.remote.format.views import Waiting, WaitReason
 from tierd.status.problems import Outage, describe_detail
 from tierd.storage.retention import SegmentRemoval, plan_local_retention
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.context.expiry_plan import iter_expiring
-from tierd.tiering.retention.preview import delete_delay_ms, intact_copies
+from tierd.tiering.context.expiry_plan import delete_delay_ms, iter_expiring
+from tierd.tiering.retention.preview import intact_copies
 
 _FOREVER_MS = 2**62
 
@@ -85,16 +85,8 @@ def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Seque
         return None
     if uncopied:
         return _for_wait(uncopied[0], waiting)
-    if not view.active_bytes:
-        return Explanation(reason=waiting.reason, detail=waiting.detail, awaits_bucket=waiting.awaits_bucket)
-    return Explanation(
-        reason=waiting.reason,
-        detail=waiting.detail,
-        start=view.active_base,
-        stop=view.log_end,
-        bytes=view.active_bytes,
-        awaits_bucket=waiting.awaits_bucket,
-    )
+    why = Explanation(reason=waiting.reason, detail=waiting.detail, awaits_bucket=waiting.awaits_bucket)
+    return _for_active(view, why) if view.active_bytes else why
 
 
 def explain_local_segment(
@@ -111,12 +103,8 @@ def explain_local_segment(
     """
     expiring, retained = plan_local_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
     if not view.closed:
-        if not view.active_bytes:
-            return None
-        active = "the only local segment is the active one, which is never evicted"
-        return Explanation(
-            reason="active", detail=active, start=view.active_base, stop=view.log_end, bytes=view.active_bytes
-        )
+        detail = "the only local segment is the active one, which is never evicted"
+        return _for_active(view, Explanation(reason="active", detail=detail)) if view.active_bytes else None
     if not expiring:
         assert retained is not None
         if not retained.copied:
@@ -180,6 +168,10 @@ def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, 
     if blocker is not None:
         return _for_wait(segment, blocker)
     return _for_segment(segment, "due", since or "deletion has started")
+
+
+def _for_active(view: PartitionView, why: Explanation) -> Explanation:
+    return replace(why, start=view.active_base, stop=view.log_end, bytes=view.active_bytes)
 
 
 def _for_wait(segment: SegmentView, waiting: Waiting) -> Explanation:

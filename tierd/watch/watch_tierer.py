@@ -115,7 +115,8 @@ class WatchTierer(BaseTierer):
             fatal=fatal,
             ownership=LeaderOwnership,
         )
-        self.context.node = options.node_id
+        context = self.context
+        context.node = options.node_id
         self._inventory = inventory
         self.context.losses.on_changed = lambda part: inventory.damaged.add(part)  # a scan replaces that set
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
@@ -123,7 +124,13 @@ class WatchTierer(BaseTierer):
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.context.failures.add_source(self.pipeline.topic_ends.list_failures)
-        self._build_cluster_maintenance(inventory)
+        # These replace the components of `BaseTierer` that must also cover the partitions of other nodes.
+        self.gaps: ClusterGaps = ClusterGaps(
+            context, self.scheduler, self.publisher, inventory, self._create_gap_filler, self.leadership.rearranged.set
+        )
+        self.rotation = WatchKeyRotation(context, inventory)
+        self.notices = NoticeTracker(context, inventory)
+        self.leadership.displaced.on_kept = self.notices.refresh
         catalog.reset_all()  # other brokers may have led these partitions since the last run
         self._with_segments: set[PartitionId] = set()
         self.context.views.subscribe(self._on_view_changed)
@@ -132,20 +139,6 @@ class WatchTierer(BaseTierer):
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
-
-    def _build_cluster_maintenance(self, inventory: BucketInventory) -> None:
-        """Replace the components of `BaseTierer` that must also cover the partitions of other nodes."""
-        self.gaps: ClusterGaps = ClusterGaps(
-            self.context,
-            self.scheduler,
-            self.publisher,
-            inventory,
-            self._create_gap_filler,
-            self.leadership.rearranged.set,
-        )
-        self.rotation = WatchKeyRotation(self.context, inventory)
-        self.notices = NoticeTracker(self.context, inventory)
-        self.leadership.displaced.on_kept = self.notices.refresh
 
     def _build_reports(self) -> None:
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
@@ -288,19 +281,15 @@ class WatchTierer(BaseTierer):
         (self._has_tailed.set if parts else self._has_tailed.clear)()
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
-        resources = self.scheduler.runner.resources()
-        kafka_log = self.pipeline.broker.describe_log(name.topic, part, self.context.delete_retention)
-        first_start = self.pin_manager.pins.first_starts.of(part)
-        choose_log_start = self.leadership.scope.choose_log_start
         return GapFiller(
             self.context,
-            resources,
+            self.scheduler.runner.resources(),
             self.scheduler.totals.count_upload,
-            choose_log_start,
+            self.leadership.scope.choose_log_start,
             name,
             part,
-            kafka_log,
-            first_start,
+            self.pipeline.broker.describe_log(name.topic, part, self.context.delete_retention),
+            self.pin_manager.pins.first_starts.of(part),
         )
 
     async def _report_progress(self) -> None:

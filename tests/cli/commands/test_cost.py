@@ -47,7 +47,7 @@ def test_cost_reads_the_usage_database_without_a_daemon(capsys: pytest.CaptureFi
     state.mkdir()
     result = tierd(capsys, "cost", "--state", state, "--json")
     assert json.loads(result.out)["total"]["requests"] == 0
-    usage = UsageDatabase.open(state / "usage.sqlite")
+    usage = UsageDatabase(state / "usage.sqlite")
     usage.add("2026-11", {("t", "PutObject"): RequestUsage(7, 8, 0)})
     usage.close()
     result = tierd(capsys, "cost", "--state", state, "--json", "--month", "2026-11")

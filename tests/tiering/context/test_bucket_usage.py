@@ -19,7 +19,7 @@ NOVEMBER, DECEMBER = "2023-11", "2023-12"
 def test_usage_is_recorded_once_by_month(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
-        usage = UsageTracker.start(tmp_path / "usage.sqlite", clock, "s3://b/p/")
+        usage = UsageTracker(tmp_path / "usage.sqlite", clock, "s3://b/p/")
         usage.meter.sent("put_object", "p/other", 7)
         assert await usage.rows(None) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),)
         assert await usage.rows(None) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),), "a query adds nothing"
@@ -28,7 +28,7 @@ def test_usage_is_recorded_once_by_month(tmp_path: Path) -> None:
         usage.meter.received("get_object", "p/other", 5)
         await usage.close()
 
-        again = UsageTracker.start(tmp_path / "usage.sqlite", clock, "s3://b/p/")
+        again = UsageTracker(tmp_path / "usage.sqlite", clock, "s3://b/p/")
         assert await again.rows(NOVEMBER) == (UsageRow(NOVEMBER, "", "PutObject", 1, 7, 0),)
         assert sum(row.requests for row in await again.rows(DECEMBER)) == 1
         again.meter.sent("put_object", "p/other", 1)
@@ -44,7 +44,7 @@ def test_full_disk_and_corrupt_database_are_tolerated(tmp_path: Path, monkeypatc
 
     async def run() -> None:
         path.write_bytes(b"no database" * 1000)
-        usage = UsageTracker.start(path, FakeClock(), "file:/b")
+        usage = UsageTracker(path, FakeClock(), "file:/b")
         usage.meter.sent("PutObject", "x")
         with monkeypatch.context() as full:
             full.setattr(ballast, "is_low_on_space", lambda folder: True)
@@ -54,7 +54,7 @@ def test_full_disk_and_corrupt_database_are_tolerated(tmp_path: Path, monkeypatc
         assert [row.requests for row in await usage.rows(None)] == [1]
         assert list(tmp_path.glob("usage.sqlite.broken-*"))
         await usage.close()
-        database = UsageDatabase.open(path)
+        database = UsageDatabase(path)
         assert len(database.rows(NOVEMBER)) == 1
         database.close()
 
@@ -88,7 +88,7 @@ def test_cost_report_applies_the_prices() -> None:
 
 
 def test_added_counts_accumulate(tmp_path: Path) -> None:
-    database = UsageDatabase.open(tmp_path / "usage.sqlite")
+    database = UsageDatabase(tmp_path / "usage.sqlite")
     for _ in range(2):
         database.add(DECEMBER, {("t", "PutObject"): RequestUsage(1, 2, 3)})
     assert database.rows(DECEMBER) == [UsageRow(DECEMBER, "t", "PutObject", 2, 4, 6)]

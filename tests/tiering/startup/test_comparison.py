@@ -13,7 +13,7 @@ from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.format.claims import ClaimHolder, OwnerClaim, TopicStart
 from tierd.remote.format.heads import Head
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
-from tierd.tiering.interface.repairs import AccessBaseline, GroupBaseline, LogBounds, RepairKind
+from tierd.tiering.interface.repairs import AccessBaseline, GroupBaseline, HostState, LogBounds, RepairKind
 from tierd.tiering.startup.comparison import compare, correct_head
 from tierd.tiering.startup.witnesses import (
     NEVER,
@@ -76,7 +76,9 @@ def archived(*topics, start=0, end=20):
 
 def case(*expected, data=(), state=(), bucket=(), start=()):
     """Each of *expected* is the name of a kind of repair, with its offsets if it has any."""
-    all_data = DataWitness(**{**logs(), **dict(data)})
+    shown = {**logs(), **dict(data)}
+    host = HostState(**{name: shown.pop(name) for name in shown.keys() & HostState.__annotations__})
+    all_data = DataWitness(host=host, **shown)
     agreed = {"topics": (T,), "epoch": 3, "access": AccessBaseline(epoch=3, revision=2), **cached(T), **archived()}
     backups = {"groups": StoredGroupBackup(3, {G: 8, P: 25}), "access": StoredAccessBackup(3, 2)}
     in_bucket = {**stored(T), "claims": (claim(3, 10),), **backups, **dict(bucket or ())}

@@ -208,12 +208,10 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         await harness.open(run_identity())
         for part_bytes in (100_000, 64 * MIB):
-            row = SegmentUploader(
-                replace(harness.tierer.scheduler.runner.resources(), part_bytes=part_bytes),
-                OWNER,
-                view,
-                segment,
-            ).run()
+            resources = harness.tierer.scheduler.runner.resources()
+            settings = resources.options.remote.model_copy(update={"part_bytes": part_bytes})
+            resources = replace(resources, options=replace(resources.options, remote=settings))
+            row = SegmentUploader(resources, OWNER, view, segment).run()
             remote = row.remote
             assert remote.stored_bytes is not None
             assert 3 * 100_000 < remote.stored_bytes < segment.size_bytes

@@ -37,6 +37,7 @@ from tierd.storage.format.batch_header import CONTROL, CRC_START, HEADER_BYTES, 
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
@@ -57,18 +58,12 @@ class Harness:
         self.store = MemoryStore(self.clock)
         self.catalog = Catalog.open(root / "catalog.sqlite")
         self.bucket = Bucket(self.store, Keys("p/"), "memory:")
-        self.parts = UploadResources(
-            store=self.store,
-            keys=self.bucket.keys,
-            catalog=self.catalog,
-            clock=self.clock,
-            transfers=self.bucket.transfers,
-            window=UploadWindow(self.bucket.transfers, RemoteSettings),
-            node_id=1,
-            part_bytes=part_bytes,
-            settle_ms=1000,
-            abandon_ms=100_000,
+        remote = RemoteSettings().model_copy(
+            update={"part_bytes": part_bytes, "request_timeout_ms": 100, "compression": "none"}
         )
+        options = TiererOptions(remote=remote, state_dir=Path(), age_guard_ms=200_000)
+        window = UploadWindow(self.bucket.transfers, RemoteSettings)
+        self.parts = UploadResources(self.bucket, self.catalog, self.clock, options, window)
 
     def copier(
         self, view: PartitionView, segment: SegmentView, stopping: Callable[[], bool] = lambda: False

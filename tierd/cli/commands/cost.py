@@ -134,7 +134,7 @@ def _read_usage(path: Path, month: str) -> list[UsageRow]:
     if not path_exists(path):
         return []
     try:
-        with closing(UsageDatabase.open(path)) as usage:
+        with closing(UsageDatabase(path)) as usage:
             return usage.rows(month)
     except DatabaseDamaged as error:
         raise TierdError(

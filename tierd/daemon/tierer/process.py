@@ -83,7 +83,7 @@ class TiererProcess:
         assert remote.url is not None
         await _take_lock(options.state_dir / TIERER_LOCK, options.lock_wait_ms, clock)
         catalog = open_catalog(options.state_dir / CATALOG)
-        usage = UsageTracker.start(options.state_dir / USAGE, clock, remote.url)
+        usage = UsageTracker(options.state_dir / USAGE, clock, remote.url)
         limits = create_limits(remote, clock)
         plain = open_store(
             remote.url, remote, disk=self.disk, clock=clock, meter=usage.meter, limits=limits, as_of_ms=options.as_of_ms

@@ -83,7 +83,6 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.interface.options import OpenRequest, TiererOptions
 from tierd.tiering.startup.owner_check import check_mode, check_owner
 from tierd.tiering.upload.log_object import UploadWindow
-from tierd.tiering.upload.runner import create_resources
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.watch.leader.displaced_records import write_displaced_topic_file
@@ -171,7 +170,7 @@ class InPlaceCut:
         return SliceUploader(
             bucket=self.bucket,
             disk=self.disk,
-            resources=create_resources(self.bucket, catalog, self.clock, self.options, window),
+            resources=UploadResources(self.bucket, catalog, self.clock, self.options, window),
             fence=fence,
             require_owned=partial(self._require_fence, fence),
             scratch=scratch,

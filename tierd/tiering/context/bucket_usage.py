@@ -3,13 +3,11 @@
 import asyncio
 import json
 import logging
-import sqlite3
 import threading
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Self
 
 from tierd.base.clock import Clock, format_utc
 from tierd.base.errors import DiskFull, TierdError
@@ -78,15 +76,11 @@ def month_of(now_ms: int) -> str:
 class UsageDatabase:
     """The SQLite database of request and byte counts by month, topic and operation. Thread-safe."""
 
-    def __init__(self, db: sqlite3.Connection, path: Path) -> None:
-        self._db = db
+    def __init__(self, path: Path) -> None:
+        """Open or create the database. Raises DatabaseDamaged, DiskFull, OSError, StartRefused."""
+        self._db = open_database(path, (_SCHEMA,), "usage")
         self._path = path
         self._lock = threading.Lock()
-
-    @classmethod
-    def open(cls, path: Path) -> Self:
-        """Open or create the database. Raises DatabaseDamaged, DiskFull, OSError, StartRefused."""
-        return cls(open_database(path, (_SCHEMA,), "usage"), path)
 
     def add(self, month: str, used: UsageTotals) -> None:
         """Add the counts in one transaction. Raises DiskFull, OSError."""
@@ -110,21 +104,15 @@ class UsageDatabase:
 class UsageTracker:
     """Owns this process's request meter and flushes it to the database. Event loop thread only."""
 
-    def __init__(self, path: Path, clock: Clock, keys: Keys) -> None:
+    def __init__(self, path: Path, clock: Clock, url: str) -> None:
+        """Start flushing periodically. A failed write is retried and affects nothing else."""
         self._path = path
         self._clock = clock
-        self.meter = UsageMeter(create_topic_resolver(keys))
+        self.meter = UsageMeter(create_topic_resolver(Keys(parse_location(url).prefix)))
         self._database: UsageDatabase | None = None
         self._flushed: UsageTotals = {}
         self._flush_lock = asyncio.Lock()
-        self._task: asyncio.Task[None] | None = None
-
-    @classmethod
-    def start(cls, path: Path, clock: Clock, url: str) -> Self:
-        """Start flushing periodically. A failed write is retried and affects nothing else."""
-        usage = cls(path, clock, Keys(parse_location(url).prefix))
-        usage._task = asyncio.ensure_future(usage._run())
-        return usage
+        self._task = asyncio.ensure_future(self._run())
 
     async def _run(self) -> None:
         while True:
@@ -166,9 +154,8 @@ class UsageTracker:
             yield UsageRow(month, topic, operation, used.requests, used.sent_bytes, used.received_bytes)
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
         await self.flush()
         if self._database is not None:
             self._database.close()
@@ -177,11 +164,11 @@ class UsageTracker:
 def _open(path: Path) -> UsageDatabase:
     """Open the database. A corrupt one is renamed and replaced with an empty one."""
     try:
-        return UsageDatabase.open(path)
+        return UsageDatabase(path)
     except DatabaseDamaged as error:
         kept = quarantine_database(path)
         log.error("the usage database is corrupt; starting a new one", extra={"why": error, "kept": kept})
-        return UsageDatabase.open(path)
+        return UsageDatabase(path)
 
 
 def _subtract(now: RequestUsage, before: RequestUsage) -> RequestUsage:

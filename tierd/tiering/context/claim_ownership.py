@@ -93,9 +93,7 @@ class BucketClaimOwnership(Ownership):
         *new* has taken over the log start offset of *old* if that is higher than the catalog's.
         """
         row = self.context.catalog.partition(part)
-        catalog_start = 0
-        if row is not None and row.log_start is not None:
-            catalog_start = row.log_start
+        catalog_start = 0 if row is None else row.log_start or 0
         if old is None or new.log_start <= catalog_start:
             return new
         last_write = self.context.catalog.heads.written().get(part)

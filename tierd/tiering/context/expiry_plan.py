@@ -15,7 +15,9 @@ from typing import NamedTuple
 from tierd.base.clock_guard import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, subtract
+from tierd.config.topic_settings import DAY_MS
 from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.schema import CatalogPartition
 from tierd.reader.catalog.segment_queries import MAX_OFFSET
 from tierd.reader.catalog.segment_scans import iter_summary
 from tierd.remote.format.heads import Expiry
@@ -109,19 +111,18 @@ def read_expiry(catalog: Catalog, part: PartitionId) -> Expiry | None:
     partition = catalog.partition(part)
     if partition is None or not partition.log_start:
         return None
-    stored = catalog.expiries.get(part)
-    if stored is None or _is_topic_deleted(catalog, part):
+    if (stored := catalog.expiries.get(part)) is None:
+        return None
+    topic, _ = catalog.topic(part.topic_id) or (None, False)
+    if topic is not None and topic.deleted_ms is not None:
         return None
     expiry = stored.fit_to(partition.log_start, catalog.erased.of(part))
     return expiry if expiry.start < expiry.stop else None
 
 
-def _is_topic_deleted(catalog: Catalog, part: PartitionId) -> bool:
-    stored = catalog.topic(part.topic_id)
-    if stored is None:
-        return False
-    topic, _ = stored
-    return topic.deleted_ms is not None
+def delete_delay_ms(row: CatalogPartition | None) -> int:
+    """Return how long the partition's objects stay in the bucket after they are released."""
+    return DAY_MS if row is None or row.delete_delay_ms is None else row.delete_delay_ms
 
 
 def list_restorable(catalog: Catalog, view: PartitionView) -> list[Span]:
@@ -192,5 +193,4 @@ def find_expired_end(view: PartitionView, remote: Iterable[SegmentView], expiry:
     plans total retention for an imagined log that starts at `expiry.start`. No plan passes the last stable offset, so
     setting that to `expiry.stop` confines the plan to the expired offsets.
     """
-    unexpired = replace(view, log_start=expiry.start, last_stable=expiry.stop)
-    return log_start_target(unexpired, remote, now_ms=now_ms)
+    return log_start_target(as_unexpired(view, expiry.start, expiry.stop), remote, now_ms=now_ms)

@@ -230,7 +230,7 @@ def _forecast(
         "rate_bytes_s": assumptions.rate_bytes_s,
         "watch_nodes": nodes,
         "topics": topics,
-        "upload": _sum_topics(topics, "upload"),
+        "upload": _sum_uploads(topics),
         "beside": _price_requests(prices, shared),
         "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumptions)},
         "wal": wal,
@@ -441,16 +441,16 @@ def _price_requests(prices: Prices, requests: Mapping[str, int]) -> dict[str, An
     return {"requests": dict(sorted(requests.items())), "cost": cost}
 
 
-def _sum_topics(topics: Sequence[Mapping[str, Any]], section: str) -> dict[str, Any]:
+def _sum_uploads(topics: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     requests: Counter[str] = Counter()
     for topic in topics:
-        requests.update(topic[section]["requests"])
+        requests.update(topic["upload"]["requests"])
     return {
         "segments": sum(topic["segments"] for topic in topics),
         "bytes": sum(topic["stored_bytes"] for topic in topics),
         "requests": dict(sorted(requests.items())),
-        "cost": sum(topic[section]["cost"] for topic in topics),
-        "seconds": sum(topic[section]["seconds"] for topic in topics),
+        "cost": sum(topic["upload"]["cost"] for topic in topics),
+        "seconds": sum(topic["upload"]["seconds"] for topic in topics),
     }
 
 

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ class BaseTierer:
         ownership: Callable[[TiererContext], Ownership] = BucketClaimOwnership,
     ) -> None:
         catalog.use_prefix(bucket.keys)
-        self.context = TiererContext(
+        self.context = context = TiererContext(
             options=options,
             clock=clock,
             bucket=bucket,
@@ -91,50 +92,31 @@ class BaseTierer:
             create_ownership=ownership,
             drop_cached=drop_cached,
         )
-        self.context.clock_guard.restore(load_clock_record(options.state_dir / CLOCK))
-        self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
+        context.clock_guard.restore(load_clock_record(options.state_dir / CLOCK))
+        self._jobs = PeriodicJobs(lambda: context.stopping, fatal, context.failures)
         self._disk = disk or PosixDisk()
-        self._build_uploads()
-        self._build_retention()
-        self.copy_command = CopyCommand(self.context, self.scheduler, self.publisher, self.presence)
-        self.evict_command = EvictCommand(self.context, self.scheduler, self.retention)
-        self._build_archive_maintenance()
+        self.publisher = MetadataPublisher(context, Quarantine(options.state_dir / SET_ASIDE, self._disk))
+        self.scheduler = UploadScheduler(context, self.publisher, self._record_upload)
+        self.integrity = IntegrityChecker(context, self._schedule_repair)
+        self.presence = PresenceCheck(context, self.publisher, self.integrity, self.scheduler)
+        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock)
+        self.retention = retention = RetentionManager(
+            context, self.publisher, self.integrity, self.scheduler.expedite, self.disk_space.is_low
+        )
+        self.reclaimer = SpaceReclaimer(context, retention, self.publisher)
+        self.dropper = EmergencyDropper(context, self.scheduler, retention, self._disk)
+        self.copy_command = CopyCommand(context, self.scheduler, self.publisher, self.presence)
+        self.evict_command = EvictCommand(context, self.scheduler, retention)
+        self.rotation = KeyRotation(context)
+        self.gaps = GapManager(context, self.scheduler, self.publisher)
+        self.notices = NoticeTracker(context)
+        full_check = FullCheck(context, self.integrity)
+        self.sweeper = Sweeper(context, full_check, retention.blocking_reason, retention.deleter.retry_refused)
+        self.verifier = ScheduledVerifier(context, self._disk, self.publisher, self.recheck_range)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()
-        self.context.failures.add_source(self._retention_failures)
-        self.context.policies.on_change = self.context.views.apply_policy
-
-    def _build_uploads(self) -> None:
-        quarantine = Quarantine(self.context.options.state_dir / SET_ASIDE, self._disk)
-        self.publisher = MetadataPublisher(self.context, quarantine, self.context.local.tombstone_written)
-        self.scheduler = UploadScheduler(
-            self.context,
-            self.publisher.ensure_head_current,
-            self.publisher.store_topic_first,
-            self._record_upload,
-        )
-        self.integrity = IntegrityChecker(self.context, self._schedule_repair)
-        self.presence = PresenceCheck(self.context, self.publisher, self.integrity, self.scheduler)
-
-    def _build_retention(self) -> None:
-        self.disk_space = DiskSpaceMonitor(self.context.options.disk_evict_bytes, self.context.clock)
-        self.retention = RetentionManager(
-            self.context, self.publisher, self.integrity, self.scheduler.expedite, self.disk_space.is_low
-        )
-        self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
-        self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
-
-    def _build_archive_maintenance(self) -> None:
-        self.rotation = KeyRotation(self.context)
-        self.gaps = GapManager(self.context, self.scheduler, self.publisher)
-        self.notices = NoticeTracker(self.context)
-        self.sweeper = Sweeper(
-            self.context,
-            FullCheck(self.context, self.integrity),
-            self.retention.blocking_reason,
-            self.retention.deleter.retry_refused,
-        )
-        self.verifier = ScheduledVerifier(self.context, self._disk, self.publisher, self.recheck_range)
+        context.failures.add_source(self._retention_failures)
+        context.policies.on_change = context.views.apply_policy
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         """Start the periodic jobs. Each of *extra_jobs* is given with its interval in milliseconds."""
@@ -359,6 +341,7 @@ class MonotonicScheduler(AsyncIOScheduler):  # type: ignore[misc]
         super().wakeup()
 
 
+@dataclass(eq=False)
 class PeriodicJobs:
     """Runs the tierer's background jobs, each at its own interval.
 
@@ -367,13 +350,10 @@ class PeriodicJobs:
     An error from the bucket is recorded as a failure and the job runs again. Any unexpected error is fatal.
     """
 
-    def __init__(
-        self, stopping: Callable[[], bool], fatal: Callable[[BaseException], None] | None, failures: FailureTracker
-    ) -> None:
-        self._stopping = stopping
-        self._fatal = fatal
-        self._failures = failures
-        self._scheduler: MonotonicScheduler | None = None
+    stopping: Callable[[], bool]
+    fatal: Callable[[BaseException], None] | None
+    failures: FailureTracker
+    _scheduler: MonotonicScheduler | None = None
 
     def start(self, *jobs: tuple[Job, int], first_delays_ms: Mapping[Job, int] | None = None) -> None:
         """Start the jobs. Each is given with its interval in milliseconds, which is also its default first delay."""
@@ -405,27 +385,27 @@ class PeriodicJobs:
         failure."""
 
         async def run() -> None:
-            if self._stopping():
+            if self.stopping():
                 return  # the job became due just as the catalog was closed
             try:
                 await job()
             except asyncio.CancelledError:
-                if not self._stopping():
+                if not self.stopping():
                     raise
             except BUCKET_ERRORS as error:
                 log.warning("a scheduled job failed and will run again: %s", error, extra={"job": job.__qualname__})
-                self._failures.failed(Operation.MAINTENANCE, error, job)
+                self.failures.failed(Operation.MAINTENANCE, error, job)
             else:
-                self._failures.succeeded(Operation.MAINTENANCE, job)
+                self.failures.succeeded(Operation.MAINTENANCE, job)
 
         return run
 
     def _on_job_error(self, event: JobExecutionEvent) -> None:
-        if self._stopping():
+        if self.stopping():
             return  # shutdown cancels the running jobs
         if isinstance(event.exception, DiskFull):
             log.warning("a scheduled job failed for lack of disk space and will run again: %s", event.exception)
             return
         log.error("a scheduled job failed: %s", event.traceback)
-        if self._fatal is not None:
-            self._fatal(event.exception)
+        if self.fatal is not None:
+            self.fatal(event.exception)

@@ -33,7 +33,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.context.bucket_probe import report_capabilities
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.fencing.claim_acquirer import ClaimAcquirer, ClaimResult
-from tierd.tiering.fencing.claim_policy import ResponseTimer
+from tierd.tiering.fencing.claim_policy import ClaimRetries, ResponseTimer
 from tierd.tiering.interface.options import LastCut, OpenReport, OpenRequest
 from tierd.tiering.interface.repairs import Repair, RepairKind, list_added_logs, select_repairs
 from tierd.tiering.key_rotation import warn_of_missing_kept_keys
@@ -96,9 +96,7 @@ class LocalLogs:
             context.catalog.ensure_partition(view.id, view.name.topic, delay_ms)
         if row is None and context.held:  # startup has created a row for every head in the bucket
             self.publisher.remember(view.id, None)
-        recorded_start = 0
-        if row is not None and row.log_start is not None:
-            recorded_start = row.log_start
+        recorded_start = 0 if row is None else row.log_start or 0
         if view.log_start > recorded_start:
             self.retention.record_log_start(view.id, view.log_start)
 
@@ -151,7 +149,6 @@ class OwnStartup:
     notices: NoticeTracker
     wal_record: WalRecordKeeper
     wal_groups: WalGroupTracker
-    writes_wal: bool
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     on_late_repairs: Callable[[tuple[Repair, ...]], None]
     _acquirer: ClaimAcquirer | None = None
@@ -245,19 +242,9 @@ class OwnStartup:
         self, reconciler: BucketReconciler, request: OpenRequest, timer: ResponseTimer
     ) -> ClaimResult:
         context = self.context
+        retries = ClaimRetries(timer, context.options, context.blocking, self._on_claim_error)
         self._acquirer = ClaimAcquirer(
-            reconciler,
-            request,
-            context.views,
-            timer=timer,
-            timeout_ms=context.options.startup_timeout_ms,
-            retry_ms=context.options.retry_ms,
-            fence_wait_ms=context.options.fence_wait_ms,
-            blocking=context.blocking,
-            writes_wal=self.writes_wal,
-            recover_wal=self._recover_wal,
-            on_result=self._on_late_claim_result,
-            on_error=self._on_claim_error,
+            reconciler, request, context.views, retries, self._recover_wal, self._on_late_claim_result
         )
         try:
             result = await self._acquirer.acquire()
@@ -401,9 +388,8 @@ class OwnStartup:
     # --- reporting ----------------------------------------------------------------------------------------------------
     def _report_merged_topics(self, from_catalog: _CatalogTopics) -> None:
         for topic_id in from_catalog.merged:
-            stored = self.context.catalog.topic(topic_id)
-            if stored is not None:
-                current, _ = stored
+            current, _ = self.context.catalog.topic(topic_id) or (None, False)
+            if current is not None:
                 self._report_newer_topic(from_catalog.registered[topic_id], current)
 
     async def _record_reused_offsets(self, repairs: tuple[Repair, ...]) -> None:

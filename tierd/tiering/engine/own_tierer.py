@@ -232,7 +232,6 @@ class OwnTierer(BaseTierer):
             notices=self.notices,
             wal_record=self.wal_record,
             wal_groups=self.wal_groups,
-            writes_wal=self.wal is not None,
             spawn=self._spawn,
             on_late_repairs=self.on_late_repairs,
         )

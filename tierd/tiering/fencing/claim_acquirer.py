@@ -32,7 +32,7 @@ The startup is repeated because an outdated host must be repaired before clients
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -67,8 +67,6 @@ from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.fencing.claim_policy import (
     ClaimRetries,
-    OnClaimError,
-    ResponseTimer,
     find_claim_conflict,
     find_epoch_still_owned,
     find_late_repair,
@@ -126,18 +124,11 @@ class ClaimAcquirer:
         reconciler: BucketReconciler,
         request: OpenRequest,
         views: Mapping[PartitionId, PartitionView],
-        *,
-        timer: ResponseTimer,
-        timeout_ms: int,
-        retry_ms: int,
-        fence_wait_ms: int,
-        blocking: Callable[[Callable[[], object]], Awaitable[object]],
-        writes_wal: bool,
+        retries: ClaimRetries,
         recover_wal: Callable[[Reconciliation], None],
         on_result: Callable[[ClaimResult], None],
-        on_error: OnClaimError,
     ) -> None:
-        """*views* are the local logs, which change while a claim is pending. *blocking* runs a function in a thread.
+        """*views* are the local logs, which change while a claim is pending.
 
         *recover_wal* uploads what only the WAL has as segments.
         """
@@ -146,13 +137,8 @@ class ClaimAcquirer:
         self._catalog = reconciler.catalog
         self._request = request
         self._views = views
-        self._retries = ClaimRetries(
-            timer, timeout_ms=timeout_ms, retry_ms=retry_ms, blocking=blocking, on_error=on_error
-        )
-        self._retry_ms = retry_ms
-        self._fence_wait_ms = fence_wait_ms
-        self._blocking = blocking
-        self._writes_wal = writes_wal
+        self._retries = retries
+        self._options = retries.options
         self._recover_wal = recover_wal
         self._on_result = on_result
         self._local_repairs: tuple[Repair, ...] = ()
@@ -237,7 +223,7 @@ class ClaimAcquirer:
                 delays_s = self._retries.iter_delays_s()
                 failures = 0
             try:
-                await self._blocking(partial(self._recover_wal, found))  # its requests have their own timeouts
+                await self._retries.blocking(partial(self._recover_wal, found))  # its requests have their own timeouts
             except ClaimLost as error:
                 message = f"another tierd took over {self._bucket.url} during the recovery: {error}"
                 raise StartRefused(message) from error
@@ -254,7 +240,7 @@ class ClaimAcquirer:
 
     async def _wait_after_fence(self) -> None:
         """Wait until the fenced owner can no longer reuse an ownership check that passed before the fence."""
-        await asyncio.sleep(self._fence_wait_ms / 1000)
+        await asyncio.sleep(self._options.fence_wait_ms / 1000)
 
     async def _start_without_bucket(self, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
         """Begin a run from the local state alone. Raise RemoteUnavailable if it could not serve clients."""
@@ -309,12 +295,9 @@ class ClaimAcquirer:
         self._background = asyncio.ensure_future(self._report_when_decided(run, deciding))
         self._background.add_done_callback(_raise_unexpected)
         error = self._retries.last_error
-        if error is None:
-            detail = f"{self._bucket.url} has not responded yet"
-            awaits_bucket = True
-        else:
-            detail = pending_detail(self._bucket.url, error)
-            awaits_bucket = is_unavailability(error)
+        url = self._bucket.url
+        detail = f"{url} has not responded yet" if error is None else pending_detail(url, error)
+        awaits_bucket = error is None or is_unavailability(error)
         claim = Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail, awaits_bucket=awaits_bucket)
         return ClaimResult(claim, run, reconciliation=None, repairs=self._local_repairs)
 
@@ -327,7 +310,7 @@ class ClaimAcquirer:
                 self._retries.record_failure(error)
             else:
                 return
-            await asyncio.sleep(self._retry_ms / 1000)
+            await asyncio.sleep(self._options.retry_ms / 1000)
             deciding = self._start_deciding(run, self._start_reconciling())
 
     async def _retry_until_decided(self, run: Run, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
@@ -418,7 +401,8 @@ class ClaimAcquirer:
         claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
         if self._request.role is Role.IMPORT:
             return replace(claim, writes_wal=False)
-        return replace(claim, wal_last=found.wal.tail.last, writes_wal=self._writes_wal)
+        writes_wal = self._options.remote.wal_interval_ms is not None
+        return replace(claim, wal_last=found.wal.tail.last, writes_wal=writes_wal)
 
     async def _retry_write(self, write: Callable[[], None], found: Reconciliation) -> None:
         owned_epoch = find_epoch_still_owned(found, self._catalog, self._request)

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -22,7 +22,7 @@ from tierd.remote.format.failures import error_text, is_permanent
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.interface.options import OpenRequest, Role
+from tierd.tiering.interface.options import OpenRequest, Role, TiererOptions
 from tierd.tiering.interface.repairs import RULES, Deadline, Repair, RepairKind
 from tierd.tiering.startup.run_record import Run, build_claim, is_own_fence
 lazy from tierd.tiering.startup.bucket_reconciler import Reconciliation
@@ -144,10 +144,8 @@ def _is_log_start_raised(repair: Repair, views: Mapping[PartitionId, PartitionVi
 def find_epoch_still_owned(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> int | None:
     """Return the newest claim's epoch if this catalog held it, and the local state is as recent as the bucket's."""
     newest = found.newest
-    if newest is None:
-        return None
     may_be_outdated = any(repair.kind is not RepairKind.REWRITE_HEAD for repair in found.repairs)
-    if may_be_outdated or is_foreign(newest, request.identity.holder):
+    if newest is None or may_be_outdated or is_foreign(newest, request.identity.holder):
         return None
     return newest.epoch if _was_held_by_catalog(newest, catalog) else None
 
@@ -173,26 +171,18 @@ previous run, which still owns the bucket. Expired segments can be deleted under
 _POLL_S = 0.1
 
 
+@dataclass(eq=False)
 class ClaimRetries:
-    def __init__(
-        self,
-        timer: ResponseTimer,
-        *,
-        timeout_ms: int,
-        retry_ms: int,
-        blocking: Callable[[Callable[[], object]], Awaitable[object]],
-        on_error: OnClaimError,
-    ) -> None:
-        self._timer = timer
-        self._timeout_ms = timeout_ms
-        self._retry_ms = retry_ms
-        self._blocking = blocking
-        self._on_error = on_error
-        self.last_error: TierdError | None = None
-        """A later success does not clear it."""
-        self._permanent_since_ms: int | None = None
-        self._is_waiting_pointless = False
-        self._paused_since_ms: int | None = None
+    timer: ResponseTimer
+    options: TiererOptions
+    blocking: Callable[[Callable[[], object]], Awaitable[object]]
+    """Runs a function in a thread."""
+    on_error: OnClaimError
+    last_error: TierdError | None = None
+    """A later success does not clear it."""
+    _permanent_since_ms: int | None = None
+    _is_waiting_pointless: bool = False
+    _paused_since_ms: int | None = None
 
     async def run[Result](
         self, work: Callable[[], Result], *, retried: tuple[type[TierdError], ...], owned_epoch: int | None = None
@@ -201,44 +191,42 @@ class ClaimRetries:
         delays_s = self.iter_delays_s()
         while True:
             try:
-                return await self._blocking(work)  # type: ignore[return-value]
+                return await self.blocking(work)  # type: ignore[return-value]
             except retried as error:
                 self.record_failure(error, owned_epoch)
             await self.pause(next(delays_s))
 
     async def pause(self, delay_s: float) -> None:
         """Wait before another attempt."""
-        self._paused_since_ms = self._timer.clock.monotonic_ms()
+        self._paused_since_ms = self.timer.clock.monotonic_ms()
         try:
             await asyncio.sleep(delay_s)
         finally:
             self._paused_since_ms = None
 
     def iter_delays_s(self) -> Iterator[float]:
-        for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
+        for delay_s in Backoff(self.options.retry_ms, 30 * self.options.retry_ms).delays_s():
             yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
 
     def record_failure(self, error: TierdError, owned_epoch: int | None = None) -> None:
         log.warning("cannot claim the bucket yet", extra={"detail": error})
         self.last_error = error
-        now_ms = self._timer.clock.monotonic_ms()
-        if is_permanent(error):
-            if self._permanent_since_ms is None:
-                self._permanent_since_ms = now_ms
-            permanent_for_ms = now_ms - self._permanent_since_ms
-        else:
+        now_ms = self.timer.clock.monotonic_ms()
+        if not is_permanent(error):
             self._permanent_since_ms = None
-            permanent_for_ms = 0
+        elif self._permanent_since_ms is None:
+            self._permanent_since_ms = now_ms
+        permanent_for_ms = 0 if self._permanent_since_ms is None else now_ms - self._permanent_since_ms
         is_bucket_full = isinstance(error, BucketFull)
-        self._is_waiting_pointless = is_bucket_full or permanent_for_ms > self._timeout_ms
-        self._on_error(error, owned_epoch if is_bucket_full else None)
+        self._is_waiting_pointless = is_bucket_full or permanent_for_ms > self.options.startup_timeout_ms
+        self.on_error(error, owned_epoch if is_bucket_full else None)
 
     async def wait_for[Result](self, work: asyncio.Future[Result], *, limits_retries: bool = False) -> bool:
         """Return True once *work* is done, or False if the startup should continue without it. It is not cancelled.
 
         With *limits_retries*, work that has failed gets only the timeout, even if some of its requests succeed.
         """
-        clock = self._timer.clock
+        clock = self.timer.clock
         started_ms = clock.monotonic_ms()
         earlier_error = self.last_error
         while not work.done():
@@ -247,9 +235,9 @@ class ClaimRetries:
                 break
             now_ms = clock.monotonic_ms()
             paused_ms = 0 if self._paused_since_ms is None else now_ms - self._paused_since_ms
-            is_unresponsive = max(self._timer.elapsed_ms, paused_ms) > self._timeout_ms
+            is_unresponsive = max(self.timer.elapsed_ms, paused_ms) > self.options.startup_timeout_ms
             is_failing = limits_retries and self.last_error is not earlier_error
-            has_waited = now_ms - started_ms > self._timeout_ms
+            has_waited = now_ms - started_ms > self.options.startup_timeout_ms
             if self._is_waiting_pointless or (has_waited and (is_unresponsive or is_failing)):
                 return False
         return True

@@ -27,7 +27,7 @@ from tierd.tiering.interface.command_results import (
     unaccepted_row,
 )
 from tierd.tiering.repair.listings import find_log_start, find_remote_holes, list_segments
-from tierd.tiering.upload.head_writer import add_accepted_gaps
+from tierd.tiering.upload.head_writer import add_accepted_gaps, known_gaps
 from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 
@@ -134,7 +134,8 @@ class GapManager:
 
     def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:
         """Return the gaps *in_head*, or else those in the catalog, plus the offsets dropped for lack of disk space."""
-        return add_accepted_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.list_dropped(part))
+        catalog = self._context.catalog
+        return add_accepted_gaps(in_head or known_gaps(catalog, part), catalog.list_dropped(part))
 
     def _not_yet_accepted(self, part: PartitionId, missing: Sequence[MissingRange]) -> list[MissingRange]:
         """Subtract the accepted gaps from *missing*.

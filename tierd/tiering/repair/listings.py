@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from tierd.base.errors import TierdError
@@ -84,30 +84,23 @@ def count_if_small(context: TiererContext, part: PartitionId) -> int | None:
     return count if catalog.is_loaded(part) and (count := catalog.count_segments(part)) <= PAGE_SEGMENTS else None
 
 
+@dataclass(eq=False)
 class ListingPass:
     """Lists the recent segments (`read_recent_segments`) of many partitions, and passes each listing to *visit*.
 
     Errors of the listing and of *visit* go to *on_error*. Event loop thread only.
     """
 
-    def __init__(
-        self,
-        context: TiererContext,
-        fan_out: FanOut,
-        visit: Callable[[PartitionId, Listing], Awaitable[object]],
-        on_error: Callable[[PartitionId, TierdError], None],
-        priority: Priority = Priority.METADATA,
-    ) -> None:
-        self._context = context
-        self._fan_out = fan_out
-        self._visit = visit
-        self._on_error = on_error
-        self._priority = priority
-        self._visits = asyncio.Semaphore(MAX_CONCURRENCY)
-        """Limits the visits of all groups together, so that they do not flood the event loop or the broker."""
+    context: TiererContext
+    fan_out: FanOut
+    visit: Callable[[PartitionId, Listing], Awaitable[object]]
+    on_error: Callable[[PartitionId, TierdError], None]
+    priority: Priority = Priority.METADATA
+    _visits: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENCY))
+    """Limits the visits of all groups together, so that they do not flood the event loop or the broker."""
 
     async def run(self, parts: Iterable[PartitionId]) -> None:
-        context = self._context
+        context = self.context
         segments: dict[PartitionId, int] = {}
         for number, part in enumerate(parts, 1):
             count = count_if_small(context, part)
@@ -123,27 +116,27 @@ class ListingPass:
         shared: dict[PartitionId, Listing] = {}
         if group.digits is not None:
             list_shared = partial(self._list_shared, group.parts, group.digits, shared)
-            await self._fan_out.attempt(list_shared, lambda error: None)
+            await self.fan_out.attempt(list_shared, lambda error: None)
 
         async def visit(part: PartitionId) -> None:
             async with self._visits:
-                await self._fan_out.attempt(
-                    partial(self._visit_one, part, shared.get(part)), partial(self._on_error, part)
+                await self.fan_out.attempt(
+                    partial(self._visit_one, part, shared.get(part)), partial(self.on_error, part)
                 )
 
-        await self._context.bucket.transfers.for_each(group.parts, visit)
+        await self.context.bucket.transfers.for_each(group.parts, visit)
 
     async def _visit_one(self, part: PartitionId, listing: Listing | None) -> None:
-        context = self._context
-        listing = listing or await list_segments(context, read_recent_segments(context, part), self._priority)
-        await self._visit(part, listing)
+        context = self.context
+        listing = listing or await list_segments(context, read_recent_segments(context, part), self.priority)
+        await self.visit(part, listing)
 
     async def _list_shared(self, parts: Iterable[PartitionId], digits: str, shared: dict[PartitionId, Listing]) -> None:
         """List the folders of *parts* together, and add the listing of each intact partition to *shared*."""
-        context = self._context
+        context = self.context
         rows = {part: read_recent_segments(context, part) for part in parts}
         started_ms = context.clock.monotonic_ms()
-        intact = await context.blocking(partial(list_intact, context.bucket, digits, rows), self._priority)
+        intact = await context.blocking(partial(list_intact, context.bucket, digits, rows), self.priority)
         shared.update((part, Listing(rows[part], objects, started_ms)) for part, objects in intact.items())
 
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from tierd.base.errors import CorruptFile, TierdError
@@ -260,29 +261,25 @@ class PresenceCheck:
 _DONE_MS, _FOUND = "verified_ms", "verified_found"
 
 
+@dataclass(eq=False)
 class ScheduledVerifier:
     """Verifies the bucket in a daily time window, within a request budget.
 
     Runs on the event loop. The verification runs at background priority and never writes to the bucket.
     """
 
-    def __init__(
-        self,
-        context: TiererContext,
-        disk: Disk,
-        publisher: MetadataPublisher,
-        suspect: Callable[[PartitionId, int, int], int],
-    ) -> None:
-        self._context = context
-        self._publisher = publisher
-        self._disk = disk
-        self._suspect = suspect
-        self._file = context.options.state_dir / VERIFY_BY_CLOCK
+    context: TiererContext
+    disk: Disk
+    publisher: MetadataPublisher
+    suspect: Callable[[PartitionId, int, int], int]
+
+    def __post_init__(self) -> None:
+        self._file = self.context.options.state_dir / VERIFY_BY_CLOCK
 
     async def tick(self) -> None:
         """Verify until the window closes, if a run is due. This does not require ownership of the bucket."""
         await self._migrate_failure()
-        settings, context = self._context.options.remote.verify, self._context
+        settings, context = self.context.options.remote.verify, self.context
         if settings.window is None or not self._is_due(settings):
             return
         window = parse_window(settings.window)
@@ -292,23 +289,23 @@ class ScheduledVerifier:
             report = await context.blocking(lambda: self._verify(settings, window), Priority.BACKGROUND)
         except CorruptFile as error:
             log.warning("cannot read the verification checkpoint; the next run starts over: %s", error)
-            await asyncio.to_thread(self._disk.replace, self._file, self._file.with_suffix(".corrupt"))
+            await asyncio.to_thread(self.disk.replace, self._file, self._file.with_suffix(".corrupt"))
             return
         except (TierdError, OSError) as error:  # bucket unreachable or disk full; the checkpoint is kept
             log.warning("scheduled verification failed and will be retried: %s", error)
             return
         self._report(report)
         for topic_id in sorted(report.unreadable_topics):
-            await self._publisher.repair_topic_file(topic_id)
+            await self.publisher.repair_topic_file(topic_id)
         now_ms = context.clock.now_ms()
-        await asyncio.to_thread(record_verification, self._disk, context.options.state_dir, report, now_ms)
+        await asyncio.to_thread(record_verification, self.disk, context.options.state_dir, report, now_ms)
 
     def _is_due(self, settings: VerifySchedule) -> bool:
-        done_ms = self._context.catalog.get(_DONE_MS)
-        return done_ms is None or not 0 <= self._context.clock.now_ms() - int(done_ms) < settings.every_ms
+        done_ms = self.context.catalog.get(_DONE_MS)
+        return done_ms is None or not 0 <= self.context.clock.now_ms() - int(done_ms) < settings.every_ms
 
     def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
-        context = self._context
+        context = self.context
         fresh = VerifyCheckpoint(
             url=context.bucket.url,
             deep=settings.deep,
@@ -327,7 +324,7 @@ class ScheduledVerifier:
             checkpoint,
             budget=budget,
             threads=None,
-            save=partial(save_checkpoint, self._disk, self._file),
+            save=partial(save_checkpoint, self.disk, self._file),
             report=lambda progress: None,
             local=read_local_state(context.catalog, is_owner=context.owns_logs),
         ).run()
@@ -345,16 +342,16 @@ class ScheduledVerifier:
                 found.start,
                 found.stop - 1,
                 "; ".join(found.reasons),
-                extra={"partition": self._context.views.name_of(part)},
+                extra={"partition": self.context.views.name_of(part)},
             )
-            self._suspect(part, found.start, found.stop)
+            self.suspect(part, found.start, found.stop)
         for problem in report.problems:
             log.error("unreadable metadata object in the bucket: %s", problem)
         for warning in report.warnings:
             log.warning("verification: %s", warning)
         if not report.complete:
             return
-        context, checkpoint = self._context, report.checkpoint
+        context, checkpoint = self.context, report.checkpoint
         context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
         spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
         summary = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
@@ -362,9 +359,9 @@ class ScheduledVerifier:
 
     async def _migrate_failure(self) -> None:
         """Move the result of a failed run from the catalog, where earlier releases kept it, to its file."""
-        context = self._context
+        context = self.context
         if count := int(context.catalog.get(_FOUND) or 0):
             failed_ms, deep = int(context.catalog.get(_DONE_MS) or 0), context.options.remote.verify.deep
             failure = VerifyFailure(failed_ms=failed_ms, count=count, deep=deep)
-            await asyncio.to_thread(record_failure, self._disk, context.options.state_dir, context.bucket.url, failure)
+            await asyncio.to_thread(record_failure, self.disk, context.options.state_dir, context.bucket.url, failure)
             context.catalog.put(_FOUND, "0")

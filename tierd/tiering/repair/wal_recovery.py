@@ -54,9 +54,8 @@ from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
 from tierd.tiering.upload.head_writer import known_gaps
 from tierd.tiering.upload.log_object import UploadWindow
-from tierd.tiering.upload.runner import create_resources
 from tierd.tiering.upload.segment_slicer import view_converted
-from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +97,7 @@ class WalRecovery:
             partial(check_not_fenced, bucket.store, bucket.keys, self._fence.epoch), context.clock
         )
         window = UploadWindow(bucket.transfers, lambda: context.options.remote)
-        self._resources = create_resources(bucket, context.catalog, context.clock, context.options, window)
+        self._resources = UploadResources(bucket, context.catalog, context.clock, context.options, window)
         self._superseded = {row.remote.segment_id for row in found.superseded}
         """The segments that a new head must not list."""
         self._faulty = {segment.row.remote.segment_id for segment in found.faulty}

@@ -226,10 +226,7 @@ class DeleteCanceller:
         """Keep the retained segments that were put back, or whose delete the bucket has refused."""
         context = self._context
         view = self._find_configured_view(part)
-        if view is None:
-            return
-        restorable = list_restorable(context.catalog, view)
-        if not restorable:
+        if view is None or not (restorable := list_restorable(context.catalog, view)):
             return
         _, restorable_end = restorable[-1]
         candidates = await context.blocking(partial(self._list_put_back, view, restorable_end), Priority.BACKGROUND)

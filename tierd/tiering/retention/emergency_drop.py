@@ -5,7 +5,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -310,16 +310,14 @@ class _Measurement:
     is_low: bool
 
 
+@dataclass(eq=False)
 class DiskSpaceMonitor:
     """Tracks, for each data directory, whether it is low on space or inodes. Event loop thread only."""
 
-    def __init__(
-        self, limit_bytes: int | None, clock: Clock, measure: Callable[[Path], DiskSpace] = measure_disk_space
-    ) -> None:
-        self.limit_bytes = limit_bytes
-        self._clock = clock
-        self._measure = measure
-        self._measurements: dict[Path, _Measurement] = {}
+    limit_bytes: int | None
+    clock: Clock
+    measure: Callable[[Path], DiskSpace] = measure_disk_space
+    _measurements: dict[Path, _Measurement] = field(default_factory=dict)
 
     def is_low(self, directory: Path) -> bool:
         """Return whether *directory* is low on free space, which is measured at most once per second.
@@ -328,12 +326,12 @@ class DiskSpaceMonitor:
         """
         if not self.limit_bytes:
             return False
-        last, now_ms = self._measurements.get(directory), self._clock.monotonic_ms()
+        last, now_ms = self._measurements.get(directory), self.clock.monotonic_ms()
         if last is not None and now_ms < last.measured_ms + _POLL_MS:
             return last.is_low
         was_low = last is not None and last.is_low
         try:
-            space = self._measure(directory)
+            space = self.measure(directory)
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return was_low

@@ -149,7 +149,7 @@ class RetentionManager:
         publisher: MetadataPublisher,
         integrity: IntegrityChecker,
         expedite_uploads: Callable[[dict[PartitionId, int]], None],
-        is_low_on_space: Callable[[Path], bool] = lambda _: False,
+        is_low_on_space: Callable[[Path], bool],
     ) -> None:
         self._context = context
         self._expedite_uploads = expedite_uploads
@@ -590,7 +590,10 @@ class RetentionManager:
             if view is None or not view.settings.remote_storage_enable:
                 preview = await self._context.pages.query(partial(preview_released, catalog, row, deleted=view is None))
             else:
-                preview = await self._preview_partition(view, within_ms)
+                copies, now_ms = self.evictor.intact_copies(view), self._context.clock.now_ms()
+                plan = partial(preview_partition, catalog, view, copies, now_ms=now_ms, within_ms=within_ms)
+                truncated_end = self.evictor.truncated_end(view, copies)
+                preview = await self._context.pages.query(partial(plan, truncated_end=truncated_end))
             if not preview.is_empty:
                 previews.append(preview)
         return limit_rows(previews)
@@ -621,23 +624,6 @@ class RetentionManager:
         if timestamp_ms is None or timestamp_ms < 0:
             return removed
         return replace(removed, min_timestamp_ms=timestamp_ms)
-
-    async def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
-        catalog = self._context.catalog
-        copies = self.evictor.intact_copies(view)
-        now_ms = self._context.clock.now_ms()
-        truncated_end = self.evictor.truncated_end(view, copies)
-        return await self._context.pages.query(
-            partial(
-                preview_partition,
-                catalog,
-                view,
-                copies,
-                now_ms=now_ms,
-                within_ms=within_ms,
-                truncated_end=truncated_end,
-            )
-        )
 
 
 # --- Tracks which partitions retention must visit, so that a tick costs nothing for the others.

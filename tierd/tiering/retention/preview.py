@@ -16,7 +16,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import covers, merge_spans
 from tierd.config.cleanup_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.config.topic_settings import DAY_MS, TopicSettings
+from tierd.config.topic_settings import TopicSettings
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.lost_segments import is_only_copy
 from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
@@ -32,7 +32,13 @@ from tierd.storage.retention import (
     plan_total_retention,
 )
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.context.expiry_plan import as_unexpired, find_expired, find_local_base, iter_expiring
+from tierd.tiering.context.expiry_plan import (
+    as_unexpired,
+    delete_delay_ms,
+    find_expired,
+    find_local_base,
+    iter_expiring,
+)
 
 LOCAL, REMOTE = "local", "remote"
 DELETED_TOPIC = "topic deleted"
@@ -361,11 +367,6 @@ def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) 
     rows = _remote_rows(0, (), _iter_affected(catalog, row.part, 0), delete_delay_ms(row), released=rule)
     preview = RetentionPreview(part=row.part, topic=row.topic, log_start=None, log_start_then=None, log_bytes=0)
     return _with_rows(rows, preview)
-
-
-def delete_delay_ms(row: CatalogPartition | None) -> int:
-    """Return how long the partition's objects stay in the bucket after they are released."""
-    return DAY_MS if row is None or row.delete_delay_ms is None else row.delete_delay_ms
 
 
 def _iter_affected(catalog: Catalog, part: PartitionId, below: int) -> Iterator[CatalogSegment]:

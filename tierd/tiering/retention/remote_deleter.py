@@ -29,9 +29,10 @@ skipped until it is loaded.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import batched, groupby
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
@@ -45,10 +46,10 @@ from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
+from tierd.tiering.context.expiry_plan import delete_delay_ms
 from tierd.tiering.context.fan_out import FanOut, require_ownership
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import COMMIT_WITHIN_MS
-from tierd.tiering.retention import preview
 from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
 from tierd.tiering.upload.publisher import MetadataPublisher
 
@@ -70,27 +71,21 @@ _FIRST_WINDOW_SEGMENTS = 16
 _PROGRESS_INTERVAL_MS = 60_000
 
 
+@dataclass(eq=False)
 class RemoteDeleter:
     """Deletes the segments of expired offsets and of deleted topics from the bucket, after the delete delay.
 
     Runs on the event loop; the requests run in threads.
     """
 
-    def __init__(
-        self,
-        context: TiererContext,
-        publisher: MetadataPublisher,
-        may_delete: Callable[[], Awaitable[bool]],
-        canceller: DeleteCanceller,
-    ) -> None:
-        self._context = context
-        self._publisher = publisher
-        self._may_delete = may_delete
-        self._canceller = canceller
+    context: TiererContext
+    publisher: MetadataPublisher
+    may_delete: Callable[[], Awaitable[bool]]
+    canceller: DeleteCanceller
 
     async def tick(self) -> None:
         """Delete the released segments that are due, resume interrupted deletes, and remove emptied deleted topics."""
-        context = self._context
+        context = self.context
         await asyncio.to_thread(context.catalog.release_deleted_topics)
         now_ms = context.now_ms()
         with_released = await self._find_partitions_with_deletable(now_ms)
@@ -99,7 +94,7 @@ class RemoteDeleter:
         emptied = [row.part for row in self._emptied_partitions()]
         pending = {*with_released, *with_started, *emptied}
         context.failures.retain(Operation.DELETE, pending)  # forgets the failures of the other partitions
-        if not pending or not await self._may_delete():
+        if not pending or not await self.may_delete():
             return
         fan_out = FanOut(context)
         results: Results = {}
@@ -114,7 +109,7 @@ class RemoteDeleter:
         self, fan_out: FanOut, parts: Iterable[PartitionId], now_ms: int, results: Results
     ) -> bool:
         """Delete in rounds. Return False if an outage or another owner has ended that."""
-        context = self._context
+        context = self.context
         positions = dict.fromkeys(parts, 0)
         done, reported_ms = 0, context.clock.monotonic_ms()
         while rows := await self._read_round(positions, now_ms):
@@ -134,8 +129,8 @@ class RemoteDeleter:
         """Cancel the due deletes that the current limits retain, and return the partitions that still have some."""
         parts = []
         for part in await self.due_partitions(now_ms):
-            if self._context.held:
-                await self._canceller.cancel(part)
+            if self.context.held:
+                await self.canceller.cancel(part)
             if await self._has_deletable(part, now_ms):
                 parts.append(part)
         return parts
@@ -148,27 +143,27 @@ class RemoteDeleter:
 
     async def _write_heads(self, rows: Sequence[CatalogSegment]) -> list[CatalogSegment]:
         """Write the heads of the partitions of *rows*, and return the rows whose head is now current."""
-        current = await self._publisher.write_each(_list_partitions(rows))
+        current = await self.publisher.write_each(_list_partitions(rows))
         return [row for row in rows if row.remote.part in current]
 
     async def retry_refused(self) -> int:
         """Repeat the refused deletes now, and return how many segments remain. Raises the bucket's errors."""
-        context = self._context
+        context = self.context
         rows = _select_unneeded(context.catalog, context.refusals.list_segments())
         delete = partial(self._delete, now_ms=context.now_ms())
-        await context.bucket.transfers.for_each(_chunks(rows, BATCH), delete)
+        await context.bucket.transfers.for_each(batched(rows, BATCH, strict=False), delete)
         return len(_select_unneeded(context.catalog, context.refusals.list_segments()))
 
     def started_and_due(self) -> list[CatalogSegment]:
         """Return the segments whose delete was interrupted, or was scheduled for a time that has come."""
-        context = self._context
+        context = self.context
         trusted_now_ms = context.clock_guard.expiry_time_ms(context.options.age_guard_ms)
         due = due_deletes(context.catalog, min(context.now_ms(), trusted_now_ms))
-        return self._canceller.select_unretained(due)
+        return self.canceller.select_unretained(due)
 
     async def due_partitions(self, now_ms: int) -> list[PartitionId]:
         """Return the partitions that may have deletable segments."""
-        return await asyncio.to_thread(self._context.catalog.partitions_due_for_deletion, now_ms, DAY_MS)
+        return await asyncio.to_thread(self.context.catalog.partitions_due_for_deletion, now_ms, DAY_MS)
 
     async def read_deletable(
         self, part: PartitionId, now_ms: int, start: int, limit: int | None = None
@@ -177,12 +172,12 @@ class RemoteDeleter:
 
         They ascend from the base offset *start*. The second result is where to continue, or None after the last one.
         """
-        catalog, limit = self._context.catalog, limit or _WINDOW_SEGMENTS
+        catalog, limit = self.context.catalog, limit or _WINDOW_SEGMENTS
         if not catalog.is_loaded(part):
             return [], None
-        delay_ms = preview.delete_delay_ms(catalog.partition(part))
+        delay_ms = delete_delay_ms(catalog.partition(part))
         released = await asyncio.to_thread(catalog.released_before, part, now_ms - delay_ms, start=start, limit=limit)
-        verdict = self._context.clock_guard.check()
+        verdict = self.context.clock_guard.check()
 
         def has_delay_elapsed(row: CatalogSegment) -> bool:
             if not delay_ms:
@@ -194,7 +189,7 @@ class RemoteDeleter:
 
         # If the limit separates two rows of one base offset, the second waits for the next tick.
         next_start = released[-1].remote.base + 1 if len(released) == limit else None
-        return self._canceller.select_unretained(filter(has_delay_elapsed, released)), next_start
+        return self.canceller.select_unretained(filter(has_delay_elapsed, released)), next_start
 
     async def _read_round(self, positions: dict[PartitionId, int], now_ms: int) -> list[CatalogSegment]:
         """Read one window of each of the first partitions, and advance or remove their *positions*."""
@@ -213,12 +208,14 @@ class RemoteDeleter:
 
     async def _delete_all(self, fan_out: FanOut, rows: Sequence[CatalogSegment], now_ms: int, results: Results) -> None:
         delete = partial(self._delete, now_ms=now_ms)
-        await _run_batches(fan_out, _chunks(rows, BATCH), delete, results, part_of=lambda row: row.remote.part)
+        await _run_batches(
+            fan_out, batched(rows, BATCH, strict=False), delete, results, part_of=lambda row: row.remote.part
+        )
 
     async def _delete(self, batch: Sequence[CatalogSegment], *, now_ms: int) -> None:
-        context = self._context
+        context = self.context
         await require_ownership(context)
-        batch = self._canceller.select_unretained(batch)  # a limit may have been raised meanwhile
+        batch = self.canceller.select_unretained(batch)  # a limit may have been raised meanwhile
         if not batch:
             return
         for row in batch:
@@ -233,18 +230,18 @@ class RemoteDeleter:
 
     async def _delete_heads(self, fan_out: FanOut, results: Results) -> None:
         async def delete(batch: Sequence[CatalogPartition]) -> None:
-            await require_ownership(self._context)
-            await self._publisher.delete_partitions(batch)
+            await require_ownership(self.context)
+            await self.publisher.delete_partitions(batch)
 
-        batches = _chunks(self._emptied_partitions(), _MAX_KEYS)
+        batches = batched(self._emptied_partitions(), _MAX_KEYS, strict=False)
         await _run_batches(fan_out, batches, delete, results, part_of=lambda row: row.part)
 
     def _emptied_partitions(self) -> list[CatalogPartition]:
         """Return the partitions of deleted topics that have no segments left and whose tombstone has been written."""
-        return [row for row in self._context.catalog.emptied_partitions() if row.part not in self._context.views]
+        return [row for row in self.context.catalog.emptied_partitions() if row.part not in self.context.views]
 
     def _record_results(self, results: Results) -> None:
-        context = self._context
+        context = self.context
         if context.stopping:
             return
         for part, error in results.items():
@@ -295,10 +292,6 @@ def _list_partitions(rows: Iterable[CatalogSegment]) -> list[PartitionId]:
     return list(dict.fromkeys(row.remote.part for row in rows))
 
 
-def _chunks[Row](rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
-    return (rows[start : start + size] for start in range(0, len(rows), size))
-
-
 def delete_segments(
     bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, segments: Sequence[CatalogSegment], *, now_ms: int
 ) -> int:
@@ -309,7 +302,7 @@ def delete_segments(
     """
     with bucket.transfers.group(Priority.BACKGROUND) as group:
         delete = partial(_delete_batch, bucket, catalog, refusals, now_ms=now_ms)
-        return sum(map(len, group.imap_unordered(delete, _chunks(segments, BATCH))))
+        return sum(map(len, group.imap_unordered(delete, batched(segments, BATCH, strict=False))))
 
 
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:

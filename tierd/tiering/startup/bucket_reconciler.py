@@ -42,7 +42,7 @@ from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.interface.options import OpenRequest, Role
-from tierd.tiering.interface.repairs import LogBounds, Repair, RepairKind
+from tierd.tiering.interface.repairs import HostState, LogBounds, Repair, RepairKind
 from tierd.tiering.startup.bucket_loader import BucketLoader, HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.log_divergence import (
@@ -133,13 +133,6 @@ class _BucketMetadata:
         return {topic_id: file.state.partitions for topic_id, file in self.topic_files.items()}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _LoadedSegments:
-    superseded: tuple[CatalogSegment, ...]
-    faulty: tuple[FaultySegment, ...]
-    heads: HeadPlan
-
-
 @dataclass(slots=True)
 class BucketReconciler:
     """Loads what the bucket contains into the catalog. Idempotent."""
@@ -176,9 +169,8 @@ class BucketReconciler:
         if archive_id is not None:
             self.catalog.put(ARCHIVE_ID, str(archive_id))
         self._load_topics()
-        loader = self._create_loader(
-            self._read_claims(), self._list_heads(), partial(self._check_head, written or {}, {})
-        )
+        claims = read_claims(self.bucket, self.catalog)
+        loader = self._create_loader(claims, self._list_heads(), partial(self._check_head, written or {}, {}))
         self._lower_end_offsets(partitions := loader.load_all())
         return [segment for partition in partitions for segment in partition.faulty]
 
@@ -190,9 +182,14 @@ class BucketReconciler:
         claims = self._check_identity_and_owner(request)
         forget_claimed(self.catalog, {str(claim.incarnation): claim.epoch for claim in claims if claim.topics})
         metadata = self._read_metadata(request, claims)
-        segments = self._load_segments(request, claims, metadata)
-        topics = self._list_unretired_topics(metadata)
-        wal = self._with_pages(partial(self._compare_wal, request, claims, metadata.wal_tail, topics, segments.faulty))
+        partitions, heads = self._load_partitions(request, claims, metadata)
+        require_keys_decrypt(self.catalog, self.bucket)
+        superseded = tuple(row for partition in partitions for row in partition.superseded)
+        self._resolve_interrupted({row.remote.segment_id for row in superseded})
+        faulty = tuple(segment for partition in partitions for segment in partition.faulty)
+        topics = recover_topics(self.catalog, metadata.partition_counts)
+        topics = [topic for topic in topics if topic.topic_id not in self._retired]
+        wal = self._with_pages(partial(self._compare_wal, request, claims, metadata.wal_tail, topics, faulty))
         groups_in_wal = self._describe_wal_groups(metadata.wal_tail, claims, metadata.groups)
         bucket = BucketWitness(
             topics=topics,
@@ -207,11 +204,11 @@ class BucketReconciler:
         )
         found = Reconciliation(
             claims=tuple(claims),
-            superseded=segments.superseded,
+            superseded=superseded,
             repairs=self._with_pages(partial(self._list_repairs, request, bucket)),
-            faulty=segments.faulty,
+            faulty=faulty,
             corrupt_heads=self._corrupt_heads,
-            heads=segments.heads,
+            heads=heads,
             partition_counts=metadata.partition_counts,
             retired=self._retired,
             wal=wal,
@@ -260,23 +257,6 @@ class BucketReconciler:
                 access=None if reading_access is None else reading_access.result(),
                 wal_tail=reading_tail.result(),
             )
-
-    def _load_segments(
-        self, request: OpenRequest, claims: list[OwnerClaim], metadata: _BucketMetadata
-    ) -> _LoadedSegments:
-        """List the segments into the catalog, and resolve the uploads that a crash has interrupted."""
-        partitions, heads = self._load_partitions(
-            request, claims, metadata.heads, is_known=metadata.are_partitions_known
-        )
-        require_keys_decrypt(self.catalog, self.bucket)
-        superseded = tuple(row for partition in partitions for row in partition.superseded)
-        self._resolve_interrupted({row.remote.segment_id for row in superseded})
-        faulty = tuple(segment for partition in partitions for segment in partition.faulty)
-        return _LoadedSegments(superseded=superseded, faulty=faulty, heads=heads)
-
-    def _list_unretired_topics(self, metadata: _BucketMetadata) -> list[TopicState]:
-        topics = recover_topics(self.catalog, metadata.partition_counts)
-        return [topic for topic in topics if topic.topic_id not in self._retired]
 
     def _compare_wal(
         self,
@@ -344,7 +324,7 @@ class BucketReconciler:
 
     def _read_identity(self, request: OpenRequest) -> tuple[Archive | None, list[OwnerClaim]]:
         with self.bucket.transfers.group() as group:
-            reading_claims = group.submit(self._read_claims)
+            reading_claims = group.submit(read_claims, self.bucket, self.catalog)
             return self._read_archive(request), reading_claims.result()
 
     def compare_locally(self, request: OpenRequest) -> tuple[Repair, ...]:
@@ -357,7 +337,7 @@ class BucketReconciler:
         catalog, host = self.catalog, request.host
         is_resumed = _is_resumed(request)
         if is_resumed:  # the logs and groups are repaired already
-            data = DataWitness(unidentified=host.unidentified)
+            data = DataWitness(host=HostState(unidentified=host.unidentified))
         else:
             data = describe_data(request.views, host, request.local_epoch, has_offline_logs=bool(request.offline))
         state = StateWitness(
@@ -450,7 +430,8 @@ class BucketReconciler:
         """Raise StartRefused if existing segments cannot be continued, before the bucket or the catalog is changed."""
         if next(list_topics(self.bucket), None) is not None:
             with closing(Catalog.open(IN_MEMORY)) as scratch:
-                replace(self, catalog=scratch)._create_loader(self._read_claims(), self._list_heads()).load_all()
+                claims = read_claims(self.bucket, self.catalog)
+                replace(self, catalog=scratch)._create_loader(claims, self._list_heads()).load_all()
 
     def _create_archive(self, offered: str | None) -> Archive:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
@@ -459,21 +440,15 @@ class BucketReconciler:
         archive = Archive(archive_id=offer, created_ms=self.clock.now_ms())
         return create_archive(self.bucket.store, self.bucket.keys, archive)
 
-    def _read_claims(self) -> list[OwnerClaim]:
-        return read_claims(self.bucket, self.catalog)
-
     # --- topics and segments -----------------------------------------------------------------------------------------
     def _list_heads(self) -> HeadListing:
         return HeadListing.of(self.bucket.keys, self.bucket.store.list(self.bucket.keys.partitions_folder))
 
     def _load_partitions(
-        self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing, *, is_known: bool
+        self, request: OpenRequest, claims: list[OwnerClaim], metadata: _BucketMetadata
     ) -> tuple[list[LoadedPartition], HeadPlan]:
-        """Load the bucket's partitions into the catalog, and plan which heads to write.
-
-        *is_known* is False if the bucket may have partitions that an incremental load would not list.
-        """
-        catalog = self.catalog
+        """Load the bucket's partitions into the catalog, and plan which heads to write."""
+        catalog, listing, is_known = self.catalog, metadata.heads, metadata.are_partitions_known
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         written = catalog.heads.written()
         unchanged = find_unchanged(self.bucket.keys, listing, written.values())
@@ -509,12 +484,11 @@ class BucketReconciler:
         local = None
         if request is not None and request.role is not Role.IMPORT and self.pages is not None:
             local = {view.id: [(0, view.log_start), (view.local_start, view.log_end)] for view in request.views}
+        now_ms = partial(server_time_ms, self.bucket.store, self.clock)
         return BucketLoader(
             bucket=self.bucket,
             catalog=self.catalog,
-            partitions=PartitionLoader(
-                self.bucket, self.catalog, self._server_ms, read_epoch_checkpoint, self.is_read_only
-            ),
+            partitions=PartitionLoader(self.bucket, self.catalog, now_ms, read_epoch_checkpoint, self.is_read_only),
             claims=claims,
             listing=listing,
             correct_head=correct,
@@ -638,9 +612,6 @@ class BucketReconciler:
             if not isinstance(error, NewerFormat):
                 self.catalog.mark_topic_dirty(key.topic_id)
             return None
-
-    def _server_ms(self) -> int:
-        return server_time_ms(self.bucket.store, self.clock)
 
     def _resolve_interrupted(self, superseded: Collection[Uuid]) -> None:
         """Resolve the uploads that a crash interrupted, except those known to be committed but *superseded*."""

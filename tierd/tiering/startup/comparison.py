@@ -198,7 +198,7 @@ class _Comparison:
     def _is_restorable(self, topic: TopicState) -> bool:
         assert self.bucket is not None
         topic_id = topic.topic_id
-        if topic_id in self._deleted or is_internal(topic.topic) or topic.topic in self.data.unidentified:
+        if topic_id in self._deleted or is_internal(topic.topic) or topic.topic in self.data.host.unidentified:
             return False
         if topic_id == placeholder_topic_id(topic.topic):  # release 0.1.0 wrote files for topics without an id
             return False
@@ -321,7 +321,7 @@ class _Comparison:
 
         Those of a run that held its claim are not, once that run or a successor has written the backup.
         """
-        runs = self.data.earlier_groups
+        runs = self.data.host.earlier_groups
         claimed = [self.state.claimed_epoch, *(epoch for epoch, earlier in runs.items() if earlier.is_claimed)]
         backed_up_epoch = max((epoch for epoch in claimed if epoch <= backup.epoch), default=-1)
         baseline = current
@@ -333,9 +333,9 @@ class _Comparison:
 
     def _compare_groups(self) -> Iterator[Repair]:
         backup = None if self.bucket is None else self.bucket.groups
-        if self.data.groups is None or self.bucket is None or backup is None:
+        if self.data.host.groups is None or self.bucket is None or backup is None:
             return
-        baseline = self._choose_baseline(self.data.groups, backup)
+        baseline = self._choose_baseline(self.data.host.groups, backup)
         logs = {part: local for part, local in self.data.logs.items() if local.topic == OFFSETS_TOPIC}
         if not logs and backup.has_offsets:
             yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC)
@@ -355,7 +355,7 @@ class _Comparison:
 
     def _compare_transactional_offsets(self) -> Iterator[Repair]:
         """A group must not keep the offsets of a transaction whose records are discarded, or it would skip input."""
-        if self.bucket is not None and self.bucket.diverged and self.data.groups is not None:
+        if self.bucket is not None and self.bucket.diverged and self.data.host.groups is not None:
             yield Repair(RepairKind.RESET_TRANSACTIONAL_OFFSETS, OFFSETS_TOPIC)
 
     def _compare_access(self) -> Iterator[Repair]:
@@ -462,16 +462,16 @@ class RecoveryPolicy:
     @cached_property
     def _topics(self) -> dict[PartitionId, str]:
         names = {topic.topic_id: topic.topic for topic in self.state.topics}
-        missing = {part: names[part.topic_id] for part in self.data.missing if part.topic_id in names}
+        missing = {part: names[part.topic_id] for part in self.data.host.missing if part.topic_id in names}
         return missing | self._added_logs | {part: local.topic for part, local in self.data.logs.items()}
 
     # --- which logs are outdated --------------------------------------------------------------------------------------
     @cached_property
     def _missing_logs(self) -> set[PartitionId]:
         """The logs whose directory has disappeared. A takeover expects the bucket to have those of later runs."""
-        missing = self._topics.keys() & set(self.data.missing)
+        missing = self._topics.keys() & set(self.data.host.missing)
         has_later_run = any(run.epoch > self.data.epoch for run in self._earlier_runs)
-        if self.start.is_takeover and (has_later_run or self.data.has_inherited_logs):
+        if self.start.is_takeover and (has_later_run or self.data.host.has_inherited_logs):
             return missing
         # An interrupted startup has created these, which a registry that was rolled back since then does not know.
         behind = self._select_logs(RepairKind.ADVANCE_LOG)
@@ -487,7 +487,7 @@ class RecoveryPolicy:
     @cached_property
     def _unflushed_logs(self) -> set[PartitionId]:
         """The logs that a power failure may have shortened without leaving any evidence."""
-        return self.data.logs.keys() & set(self.data.unflushed)
+        return self.data.logs.keys() & set(self.data.host.unflushed)
 
     @cached_property
     def _outdated_logs(self) -> set[PartitionId]:
@@ -538,14 +538,14 @@ class RecoveryPolicy:
         local = self.data.logs.get(part)
         has_cut = self.bucket is not None and bool(self.bucket.assigned)
         is_in_bucket = has_cut and local is not None and local.waits_for_bucket
-        return not (self._are_ends_known or part in self.data.exact_ends or is_in_bucket)
+        return not (self._are_ends_known or part in self.data.host.exact_ends or is_in_bucket)
 
     @cached_property
     def _may_any_log_be_outdated(self) -> bool:
         """A missing directory affects only itself. Whatever else has shortened one log may have shortened others."""
-        shortened = self._outdated_logs.difference(self.data.missing)
-        has_other_damage = bool(shortened or self._added_logs or self.data.unflushed)
-        return has_other_damage or self.data.has_inherited_logs or any(map(self._is_unknown, self._earlier_runs))
+        shortened = self._outdated_logs.difference(self.data.host.missing)
+        has_other_damage = bool(shortened or self._added_logs or self.data.host.unflushed)
+        return has_other_damage or self.data.host.has_inherited_logs or any(map(self._is_unknown, self._earlier_runs))
 
     @cached_property
     def _earlier_runs(self) -> list[OwnerClaim]:
@@ -553,7 +553,7 @@ class RecoveryPolicy:
 
     def _is_unknown(self, run: OwnerClaim) -> bool:
         """Return whether *run* may have served clients beyond the state of these data directories."""
-        has_stopped_here = run.epoch == self.data.epoch and self.data.is_clean
+        has_stopped_here = run.epoch == self.data.epoch and self.data.host.is_clean
         if run.holder != self.start.holder and run.epoch >= self.data.epoch and not has_stopped_here:
             return True
         may_follow_logs = run.epoch > self.data.epoch or bool(self.state.unclaimed)  # unclaimed epochs are unordered
@@ -573,8 +573,8 @@ class RecoveryPolicy:
         if self.bucket is None:
             return
         # Without a write-ahead log, the partitions reach the bucket at different times, so being behind shows nothing.
-        lost = self._lost_logs if self.bucket.assigned else self._lost_logs.intersection(self.data.missing)
-        if not (lost or self.data.has_unreported_loss or self.data.has_offline_logs):
+        lost = self._lost_logs if self.bucket.assigned else self._lost_logs.intersection(self.data.host.missing)
+        if not (lost or self.data.host.has_unreported_loss or self.data.has_offline_logs):
             return
         replaced = self._select_logs(RepairKind.ADVANCE_LOG, RepairKind.DISCARD_LOG)
         replaced |= self._select_logs(RepairKind.RESTORE_GROUPS) & self._outdated_logs

@@ -205,9 +205,7 @@ def remember_unclaimed(catalog: Catalog, incarnation: Uuid, local_epoch: int = -
     Call it before `new_run`, which overwrites that run. *local_epoch* is the highest leader epoch in the local logs.
     """
     previous = _load_last_run(catalog)
-    if previous is None or previous.incarnation == incarnation:
-        return
-    if previous.held:
+    if previous is None or previous.incarnation == incarnation or previous.held:
         return
     is_catalog_outdated = local_epoch > previous.epoch
     if is_catalog_outdated:  # a later run may have held the claim
@@ -249,9 +247,7 @@ def save_run(catalog: Catalog, run: Run) -> None:
 def load_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
     """Return the saved run if it belongs to *incarnation*."""
     run = _load_last_run(catalog)
-    if run is None or run.incarnation != incarnation:
-        return None
-    return run
+    return run if run is not None and run.incarnation == incarnation else None
 
 
 def _load_last_run(catalog: Catalog) -> Run | None:

@@ -11,7 +11,7 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.remote.format.claims import ClaimHolder, OwnerClaim
 from tierd.storage.view import PartitionView
-from tierd.tiering.interface.repairs import AccessBaseline, GroupBaseline, HostState, LogBounds
+from tierd.tiering.interface.repairs import AccessBaseline, HostState, LogBounds
 
 NEVER = 2**63 - 1
 """The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
@@ -36,21 +36,13 @@ class LocalLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataWitness:
-    """What the data directories show at startup. `HostState` describes the fields that have the same name there."""
+    """What the data directories show at startup."""
 
     logs: Mapping[PartitionId, LocalLog] = field(default_factory=dict)
     """A partition whose directory was missing has an empty log."""
-    unidentified: Collection[str] = ()
-    groups: GroupBaseline | None = None
-    earlier_groups: Mapping[int, GroupBaseline] = field(default_factory=dict)
+    host: HostState = field(default_factory=HostState)
     epoch: int = -1
     """The highest leader epoch in the logs."""
-    is_clean: bool = False
-    missing: Collection[PartitionId] = ()
-    exact_ends: Collection[PartitionId] = ()
-    unflushed: Collection[PartitionId] = ()
-    has_inherited_logs: bool = False
-    has_unreported_loss: bool = False
     has_offline_logs: bool = False
 
 
@@ -67,20 +59,7 @@ def describe_data(
             leader_epoch=view.leader_epoch,
             waits_for_bucket=view.settings.waits_for_bucket,
         )
-    return DataWitness(
-        logs=logs,
-        unidentified=host.unidentified,
-        groups=host.groups,
-        earlier_groups=host.earlier_groups,
-        epoch=epoch,
-        is_clean=host.is_clean,
-        missing=host.missing,
-        exact_ends=host.exact_ends,
-        unflushed=host.unflushed,
-        has_inherited_logs=host.has_inherited_logs,
-        has_unreported_loss=host.has_unreported_loss,
-        has_offline_logs=has_offline_logs,
-    )
+    return DataWitness(logs=logs, host=host, epoch=epoch, has_offline_logs=has_offline_logs)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

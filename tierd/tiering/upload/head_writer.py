@@ -12,7 +12,6 @@ from functools import cache, partial
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans, subtract, uncovered
-from tierd.config.topic_settings import DAY_MS
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.overlap_resolution import limit_to_own_run, list_run_starts
 from tierd.reader.catalog.remote_segment import TopicState
@@ -37,6 +36,7 @@ from tierd.remote.object_keys import is_limit_error
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
+from tierd.tiering.context.expiry_plan import delete_delay_ms
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.startup.log_divergence import local_epochs
@@ -391,7 +391,7 @@ def pending_deletes(catalog: Catalog, row: CatalogPartition | None) -> tuple[Pen
     step_ms = (max(times_ms) - min(times_ms)) // _MAX_PENDING_DELETES + 1
     merged: list[PendingDelete] = []
     for stop, released_ms in releases:
-        due_ms = released_ms + _delay_ms(row)
+        due_ms = released_ms + delete_delay_ms(row)
         if merged and due_ms < merged[-1].due_ms + step_ms:
             due_ms = min(due_ms, merged.pop().due_ms)
         merged.append(PendingDelete(stop=stop, due_ms=due_ms))
@@ -407,10 +407,6 @@ def with_deadline(file: TopicFile, catalog: Catalog) -> TopicFile:
     offsets = {row.part.partition: (row.log_start or 0, row.copied_to or 0) for row in rows}
     return replace(
         file,
-        delete_due_ms=min((file.deleted_ms + _delay_ms(row) for row in rows), default=None),
+        delete_due_ms=min((file.deleted_ms + delete_delay_ms(row) for row in rows), default=None),
         deleted_offsets={number: (min(start, stop), stop) for number, (start, stop) in offsets.items() if stop},
     )
-
-
-def _delay_ms(row: CatalogPartition) -> int:
-    return DAY_MS if row.delete_delay_ms is None else row.delete_delay_ms

@@ -24,7 +24,7 @@ from tierd.remote.format.topic_files import TopicFile, put_topic, read_topic
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import COMMIT_WITHIN_MS
-from tierd.tiering.upload.head_writer import HeadWriter, is_obsolete, known_gaps, with_deadline
+from tierd.tiering.upload.head_writer import HeadWriter, is_obsolete, with_deadline
 
 log = logging.getLogger(__name__)
 
@@ -44,10 +44,9 @@ class MetadataPublisher:
     retried at the next tick. Event loop thread only.
     """
 
-    def __init__(self, context: TiererContext, quarantine: Quarantine, on_tombstone: Callable[[Uuid], None]) -> None:
+    def __init__(self, context: TiererContext, quarantine: Quarantine) -> None:
         self._context = context
         self._quarantine = quarantine
-        self._on_tombstone = on_tombstone
         self._writer = HeadWriter(context, self.quarantine_head)
         self.replaced_pages = self._writer.replaced_pages
         self._locks: WeakValueDictionary[PartitionId | Uuid, asyncio.Lock] = WeakValueDictionary()
@@ -164,10 +163,6 @@ class MetadataPublisher:
     async def write_gaps(self, part: PartitionId, gaps: Sequence[Gap]) -> bool:
         """Like `write_heads` for one partition, and add *gaps* to its head."""
         return await self._publish_head(part, await self._next_updated_ms(), accepted=gaps)
-
-    def known_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
-        """Return the accepted gaps from the catalog, which does not record who accepted them or why."""
-        return known_gaps(self._context.catalog, part)
 
     def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
         """Record the head that the bucket has for the partition, or that it has none, so that a write needs no GET.
@@ -332,7 +327,7 @@ class MetadataPublisher:
                 return False
         context.failures.succeeded(Operation.TOPIC_FILE, topic_id)
         if topic.deleted_ms is not None:
-            self._on_tombstone(topic_id)
+            context.local.tombstone_written(topic_id)
         return True
 
     async def _write_last_heads(self, topic_id: Uuid) -> None:

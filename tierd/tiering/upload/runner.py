@@ -1,18 +1,14 @@
 """Runs upload attempts with the tierer's bucket, catalog and ownership. Blocking."""
 
 from collections.abc import Callable, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
-from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, Uuid
-from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
-from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.context.tierer_context import TiererContext
-from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload.archive_history import ArchiveHistory, LastUpload
 from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
@@ -135,26 +131,5 @@ class UploadRunner:
 
     def resources(self) -> UploadResources:
         context = self._context
-        resources = create_resources(context.bucket, context.catalog, context.clock, context.options, self.window)
-        return replace(resources, correct_ms=context.clock_guard.correct_ms)
-
-
-def create_resources(
-    bucket: Bucket, catalog: Catalog, clock: Clock, options: TiererOptions, window: UploadWindow
-) -> UploadResources:
-    return UploadResources(
-        store=bucket.store,
-        keys=bucket.keys,
-        catalog=catalog,
-        clock=clock,
-        transfers=bucket.transfers,
-        window=window,
-        part_bytes=options.remote.part_bytes,
-        node_id=options.node_id,
-        settle_ms=options.settle_ms,
-        abandon_ms=options.age_guard_ms // 2,
-        compress=options.remote.compression == "zstd",
-        chunk_bytes=options.remote.chunk_bytes,
-        ring=bucket.ring,
-        scan_timestamps=options.remote.scan_timestamps,
-    )
+        correct_ms = context.clock_guard.correct_ms
+        return UploadResources(context.bucket, context.catalog, context.clock, context.options, self.window, correct_ms)

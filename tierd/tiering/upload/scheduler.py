@@ -9,7 +9,7 @@ import logging
 import random
 import threading
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from tierd.tiering.upload.policy import (
     uncopied,
     why_waiting,
 )
+from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.runner import StagedUpload, UploadRunner
 from tierd.tiering.upload.segment_uploader import UploadCancelled
 
@@ -123,11 +124,7 @@ class UploadScheduler:
     """
 
     def __init__(
-        self,
-        context: TiererContext,
-        ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
-        store_topic_first: Callable[[PartitionId], Awaitable[None]],
-        on_copied: Callable[[PartitionId], None],
+        self, context: TiererContext, publisher: MetadataPublisher, on_copied: Callable[[PartitionId], None]
     ) -> None:
         self._context = context
         self._on_copied = on_copied
@@ -145,17 +142,9 @@ class UploadScheduler:
         self.totals = UploadTotals()
         self.runner = UploadRunner(context, self.totals.count_sent)
         self.planner = UploadPlanner(context, self._attempts)
-        self.retries = UploadRetries(
-            context, self._attempts, self.planner, wake=self.wake, enqueue=self._queue.setdefault
-        )
-        self._committer = UploadCommitter(
-            context,
-            self.runner,
-            self.planner,
-            ensure_head_current=ensure_head_current,
-            store_topic_first=store_topic_first,
-            on_sent=self._start_uploads,
-        )
+        self.retries = UploadRetries(context, self._attempts, self.planner, self.wake, self._queue.setdefault)
+        self._committer = UploadCommitter(context, self.runner, self.planner, publisher, self._start_uploads)
+        context.failures.add_source(self.retries.list_failures)
 
     # --- scheduling --------------------------------------------------------------------------------------------------
     def wake(self, part: PartitionId) -> None:
@@ -567,53 +556,43 @@ def _describe_retry(attempt: PartitionUploadState) -> str:
     return f"{failed}; retrying in {left_s:.0f} s"
 
 
+@dataclass(eq=False)
 class UploadRetries:
-    """Records and reports the failed uploads of each partition, and runs its backoff timer.
+    """Records and reports the failed uploads of each partition, and runs its backoff timer."""
 
-    *wake* is called when a backoff has expired, and *enqueue* when one is cancelled.
-    """
-
-    def __init__(
-        self,
-        context: TiererContext,
-        attempts: Mapping[PartitionId, PartitionUploadState],
-        planner: UploadPlanner,
-        *,
-        wake: Callable[[PartitionId], None],
-        enqueue: Callable[[PartitionId], None],
-    ) -> None:
-        self._context = context
-        self._attempts = attempts
-        self._planner = planner
-        self._wake = wake
-        self._enqueue = enqueue
-        self._log_throttle = FailureLogThrottle()
-        context.failures.add_source(self._failing_uploads)
+    context: TiererContext
+    attempts: Mapping[PartitionId, PartitionUploadState]
+    planner: UploadPlanner
+    wake: Callable[[PartitionId], None]
+    """Called when a backoff has expired."""
+    enqueue: Callable[[PartitionId], None]
+    """Called when one is cancelled."""
+    _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
     def error(self, part: PartitionId) -> TierdError | OSError | None:
         """Return the error of the last attempt, or None if it succeeded."""
-        attempt = self._attempts.get(part)
+        attempt = self.attempts.get(part)
         return attempt.error if attempt else None
 
     def needs_operator(self, part: PartitionId) -> bool:
         """Whether the last attempt failed with a permanent error."""
-        attempt = self._attempts.get(part)
+        attempt = self.attempts.get(part)
         if attempt is None or attempt.error is None:
             return False
         if isinstance(attempt.error, FileNotFoundError):
-            return self._context.clock.monotonic_ms() - attempt.failed_ms >= _DELETION_NOTICE_MS
+            return self.context.clock.monotonic_ms() - attempt.failed_ms >= _DELETION_NOTICE_MS
         return is_permanent(attempt.error)
 
     def failures(self, part: PartitionId) -> int:
-        attempt = self._attempts.get(part)
+        attempt = self.attempts.get(part)
         return attempt.failures if attempt else 0
 
-    def _failing_uploads(self) -> Iterator[Failure]:
-        for part, attempt in self._attempts.items():
+    def list_failures(self) -> Iterator[Failure]:
+        for part, attempt in self.attempts.items():
             if attempt.error is None or not is_reportable(attempt.error, attempt.failures):
                 continue
-            view = self._context.views.get(part)
-            if view is not None and (self._planner.uncopied(part) or self._context.losses.of(part)):
+            view = self.context.views.get(part)
+            if view is not None and (self.planner.uncopied(part) or self.context.losses.of(part)):
                 failed = next((segment for segment in view.closed if segment.base == attempt.failed_base), None)
                 is_corrupt = failed is not None and isinstance(attempt.error, CorruptFile)
                 yield Failure(
@@ -642,33 +621,33 @@ class UploadRetries:
         """Retry with exponential backoff, or after the maximum delay if the error is unlikely to be transient."""
         part, segment = upload.view.id, upload.segment
         attempt.failures += 1
-        self._context.failures.failed_uploads += 1
-        attempt.error, attempt.failed_ms = error, self._context.clock.monotonic_ms()
+        self.context.failures.failed_uploads += 1
+        attempt.error, attempt.failed_ms = error, self.context.clock.monotonic_ms()
         attempt.failed_base, attempt.failed_directory = segment.base, upload.view.directory
-        backoff = Backoff(self._context.options.retry_ms, self._context.options.remote.retry_max_ms)
+        backoff = Backoff(self.context.options.retry_ms, self.context.options.remote.retry_max_ms)
         is_transient = isinstance(error, RemoteUnavailable | DiskFull)
         pause_ms = backoff.delay_ms(attempt.failures) if is_transient else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         fields = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
         # An error of the bucket, such as a missing permission, tends to repeat for every partition until one succeeds.
         if not isinstance(error, RemoteUnavailable) or self._log_throttle.failed(RemoteUnavailable):
-            log.warning("upload failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
+            log.warning("upload failed: %s", error, extra={"partition": self.context.views.name_of(part), **fields})
         attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._retry, part, attempt)
 
     def _retry(self, part: PartitionId, attempt: PartitionUploadState) -> None:
         attempt.timer = None
-        self._wake(part)
+        self.wake(part)
 
     def end_backoff(self, part: PartitionId, attempt: PartitionUploadState) -> None:
         """Cancel the retry timer, if there is one, and queue the partition in its place."""
         if attempt.timer is not None:
             attempt.timer.cancel()
             attempt.timer = None
-            self._enqueue(part)
+            self.enqueue(part)
 
     def reset_backoff_if_segment_gone(self, part: PartitionId) -> None:
         """Forget the failure of a segment that has been deleted or moved. The broker reports that only afterwards."""
-        attempt, view = self._attempts.get(part), self._context.views.get(part)
+        attempt, view = self.attempts.get(part), self.context.views.get(part)
         if attempt is None or view is None or attempt.timer is None:
             return
         if view.directory != attempt.failed_directory or all(one.base != attempt.failed_base for one in view.closed):
@@ -678,10 +657,10 @@ class UploadRetries:
 
     def _report_corruption(self, part: PartitionId, segment: CorruptSegment | None) -> None:
         if segment is not None:
-            self._context.corrupt_segments[part] = segment
-        elif self._context.corrupt_segments.pop(part, None) is None:
+            self.context.corrupt_segments[part] = segment
+        elif self.context.corrupt_segments.pop(part, None) is None:
             return
-        self._context.notify_broker(part)
+        self.context.notify_broker(part)
 
 
 def _without_tracebacks(error: TierdError | OSError) -> TierdError | OSError:
@@ -690,34 +669,22 @@ def _without_tracebacks(error: TierdError | OSError) -> TierdError | OSError:
     return error.with_traceback(None)
 
 
+@dataclass(eq=False)
 class UploadCommitter:
-    """Sends the data of segments concurrently, and commits those of a partition in offset order.
+    """Sends the data of segments concurrently, and commits those of a partition in offset order."""
 
-    *on_sent* is called when a segment's data is in the bucket, which frees its share of the upload window.
-    """
-
-    def __init__(
-        self,
-        context: TiererContext,
-        runner: UploadRunner,
-        planner: UploadPlanner,
-        *,
-        ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
-        store_topic_first: Callable[[PartitionId], Awaitable[None]],
-        on_sent: Callable[[], None],
-    ) -> None:
-        self._context = context
-        self._runner = runner
-        self._planner = planner
-        self._ensure_head_current = ensure_head_current
-        self._store_topic_first = store_topic_first
-        self._on_sent = on_sent
-        self._sending: dict[_Upload, int] = {}
-        """The size of each segment whose data is not in the bucket yet."""
+    context: TiererContext
+    runner: UploadRunner
+    planner: UploadPlanner
+    publisher: MetadataPublisher
+    on_sent: Callable[[], None]
+    """Called when a segment's data is in the bucket, which frees its share of the upload window."""
+    _sending: dict[_Upload, int] = field(default_factory=dict)
+    """The size of each segment whose data is not in the bucket yet."""
 
     @property
     def can_send(self) -> bool:
-        return len(self._sending) < _MIN_SENDING or sum(self._sending.values()) < self._runner.window.size_bytes
+        return len(self._sending) < _MIN_SENDING or sum(self._sending.values()) < self.runner.window.size_bytes
 
     def reserve_window(self, upload: _Upload) -> None:
         """Count *upload* against the window until `commit` has sent its data."""
@@ -732,11 +699,11 @@ class UploadCommitter:
         try:
             staged = await self._send(upload, is_first=previous is None and not attempt.streak)
             if not await self._wait_for_turn(upload, staged, previous):
-                await self._context.blocking(staged.discard)
+                await self.context.blocking(staged.discard)
                 raise UploadCancelled(f"segment {upload.segment.base} of {upload.view.name} is no longer next")
-            await self._context.blocking(staged.write_manifest)
+            await self.context.blocking(staged.write_manifest)
             upload.has_manifest.set_result(None)
-            await self._context.blocking(staged.confirm)
+            await self.context.blocking(staged.confirm)
         except TierdError, OSError:
             attempt.streak = 0
             await _require_committed(previous)
@@ -749,21 +716,21 @@ class UploadCommitter:
 
         Readers would report a loss before the segment, unless the head shows that those offsets are empty or deleted.
         """
-        context, part, base = self._context, upload.view.id, upload.segment.base
+        context, part, base = self.context, upload.view.id, upload.segment.base
         try:
-            await self._store_topic_first(part)
+            await self.publisher.store_topic_first(part)
             await self._publish_losses(upload)
             await context.unverified.flush()  # first, so that no loss of this host leaves the records without it
             row = context.catalog.partition(part)
             last = context.catalog.last(part) if is_first and row is not None and row.copied_to else None
             follows_no_objects = 0 < base <= upload.view.log_start or (last is not None and not last.remote.size_bytes)
-            if follows_no_objects and not await self._ensure_head_current(part):
+            if follows_no_objects and not await self.publisher.ensure_head_current(part):
                 raise RemoteUnavailable(f"cannot record in the head why no segment ends at offset {base}")
-            stage = partial(self._runner.stage, upload.view, upload.segment, context.losses.ids(part), resolve=is_first)
+            stage = partial(self.runner.stage, upload.view, upload.segment, context.losses.ids(part), resolve=is_first)
             staged = await context.blocking(partial(stage, only_rest=not upload.view.is_external), Priority.BULK)
         finally:
             del self._sending[upload]
-        self._on_sent()
+        self.on_sent()
         return staged
 
     async def _publish_losses(self, upload: _Upload) -> None:
@@ -772,7 +739,7 @@ class UploadCommitter:
         tierd writes transaction markers at lost offsets, so the segment alone would look complete. An empty one
         looks compacted, and the log that knows better may be lost before the next head.
         """
-        context, view, segment = self._context, upload.view, upload.segment
+        context, view, segment = self.context, upload.view, upload.segment
         gaps = [(start, stop) for start, stop in view.lost if start < segment.next_base and segment.base < stop]
         if not gaps or view.is_external:
             return
@@ -781,7 +748,7 @@ class UploadCommitter:
                 reason = UnverifiedReason.TRANSACTION_OUTCOME
                 await context.unverified.record(view.name.topic, view.id, start, stop, reason)
         await asyncio.to_thread(context.catalog.mark_head_dirty, view.id)
-        if not await self._ensure_head_current(view.id):
+        if not await self.publisher.ensure_head_current(view.id):
             raise RemoteUnavailable(f"cannot record in the head that segment {segment.base} has lost offsets")
 
     async def _wait_for_turn(self, upload: _Upload, staged: StagedUpload, previous: _Upload | None) -> bool:
@@ -790,10 +757,10 @@ class UploadCommitter:
             return True
         awaited = [previous.task] if staged.depends_on_previous else [previous.task, previous.has_manifest]
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
-        view, has_failed = self._context.views.get(upload.view.id), previous.task.done() and not previous.committed
+        view, has_failed = self.context.views.get(upload.view.id), previous.task.done() and not previous.committed
         if has_failed or view is None or view.directory != upload.view.directory:
             return False
-        return self._planner.segment_after(view.id, previous.segment, MAX_UPLOADS_PER_PARTITION) == upload.segment
+        return self.planner.segment_after(view.id, previous.segment, MAX_UPLOADS_PER_PARTITION) == upload.segment
 
 
 async def _require_committed(previous: _Upload | None) -> None:

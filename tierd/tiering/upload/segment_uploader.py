@@ -20,7 +20,6 @@ from pathlib import Path
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import Uuid
-from tierd.config.topic_settings import MIB
 from tierd.config.units import show_ms
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteSegment
@@ -29,7 +28,6 @@ from tierd.reader.catalog.segment_loader import server_time_ms
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.format.segment.chunk_index import ChunkIndex
-from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.format.segment.manifest import (
     Manifest,
     ManifestEncryption,
@@ -39,16 +37,16 @@ from tierd.remote.format.segment.manifest import (
     to_metadata,
 )
 from tierd.remote.format.segment.transform import Transform
-from tierd.remote.object_keys import Keys, SegmentName, check_object_size
-from tierd.remote.store import ObjectStore
+from tierd.remote.object_keys import SegmentName, check_object_size
+from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
-from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.records import iter_records
 from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
 from tierd.tiering.upload.batch_validator import BatchValidator
@@ -77,27 +75,13 @@ class WriterIdentity:
     incarnation: Uuid | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class UploadResources:
-    store: ObjectStore
-    keys: Keys
+    bucket: Bucket
     catalog: Catalog
     clock: Clock
-    transfers: TransferScheduler
+    options: TiererOptions
     window: UploadWindow
-    part_bytes: int
-    node_id: int
-    settle_ms: int
-    """The longest time after which a request in flight can still take effect."""
-    abandon_ms: int
-    """Time limit of an attempt. It is half of the age guard, so that a sweep never deletes an upload in progress."""
-    compress: bool = False
-    chunk_bytes: int = MIB
-    """The unit of compression and encryption."""
-    ring: KeyRing = NO_KEYS
-    """If it has an active key, every segment is encrypted."""
-    scan_timestamps: bool = True
-    """Whether to read the records of each segment to find its smallest timestamp."""
     correct_ms: Callable[[int], int] = lambda stamp_ms: stamp_ms
     """The bucket gets corrected append times, because only this host knows that its clock was slow."""
 
@@ -141,7 +125,7 @@ class SegmentUploader:
         self._path = view.directory / file_names.log_file(file_base)
         self._segment_id = Uuid(os.urandom(16))
         name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
-        self._stem = resources.keys.stem(name)
+        self._stem = resources.bucket.keys.stem(name)
         self._row = self._initial_row()
 
     @property
@@ -201,7 +185,7 @@ class SegmentUploader:
         if self._stored_nothing:
             resources.catalog.discard_unsent(self._row)
         else:
-            due_ms = server_time_ms(resources.store, resources.clock) + resources.settle_ms
+            due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.settle_ms
             resources.catalog.mark_delete_started(self._row, due_ms=due_ms)
 
     @contextmanager
@@ -239,14 +223,15 @@ class SegmentUploader:
     def _check_cancelled(self) -> None:
         if self._stopping():
             raise UploadCancelled(f"upload of {self._path} was cancelled")
-        if self._resources.clock.monotonic_ms() - self._started_ms > self._resources.abandon_ms:
-            raise RemoteUnavailable(f"upload of {self._path} timed out after {show_ms(self._resources.abandon_ms)}")
+        limit_ms = self._resources.options.age_guard_ms // 2  # so that a sweep never deletes an upload in progress
+        if self._resources.clock.monotonic_ms() - self._started_ms > limit_ms:
+            raise RemoteUnavailable(f"upload of {self._path} timed out after {show_ms(limit_ms)}")
 
     # --- the objects -------------------------------------------------------------------------------------------------
     def _upload(self, row: CatalogSegment) -> Callable[[], tuple[CatalogSegment, bytes]]:
         """Upload `.indexes` while the last parts of `.log` are in flight, unless they depend on earlier segments."""
         segment, (validator, load_indexes) = self._segment, self._create_validator()
-        encoding, transfers = self._choose_encoding(), self._resources.transfers
+        encoding, transfers = self._choose_encoding(), self._resources.bucket.transfers
         with _open_log(self._path, segment) as fd, transfers.group() as tasks:
             upload = self._create_log_upload(tasks)
             try:
@@ -284,7 +269,7 @@ class SegmentUploader:
         manifest = build_manifest(
             ready.remote,
             chunks,
-            node_id=self._resources.node_id,
+            node_id=self._resources.options.node_id,
             written_ms=self._resources.clock.now_ms(),
             compressed=encoding.transform.compressed,
             encryption=encoding.encryption,
@@ -299,7 +284,7 @@ class SegmentUploader:
         if isinstance(segment, SegmentSlice):
             where += f" from byte {self._position}"
             on_batch = index_files.index_batches(builder, view.settings.index_interval_bytes)
-        scan_timestamps = self._resources.scan_timestamps
+        scan_timestamps = self._resources.options.remote.scan_timestamps
         validator = BatchValidator(segment.base, segment.next_base, where, on_batch, scan_timestamps=scan_timestamps)
         load_indexes = partial(index_files.load_indexes, view, segment, validator, builder)
         if self._history is not None:
@@ -307,18 +292,19 @@ class SegmentUploader:
         return validator, load_indexes
 
     def _choose_encoding(self) -> StorageEncoding:
-        compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
-        secret, encryption = self._resources.ring.new_secret() or (None, None)
-        return StorageEncoding(Transform(compress, secret), encryption, self._resources.chunk_bytes)
+        remote = self._resources.options.remote
+        compress = remote.compression == "zstd" and is_worth_compressing(self._view.directory, self._segment)
+        secret, encryption = self._resources.bucket.ring.new_secret() or (None, None)
+        return StorageEncoding(Transform(compress, secret), encryption, remote.chunk_bytes)
 
     def _create_log_upload(self, tasks: TaskGroup) -> ObjectUpload:
         resources = self._resources
         return ObjectUpload(
-            store=resources.store,
+            store=resources.bucket.store,
             tasks=tasks,
             window=resources.window,
             clock=resources.clock,
-            part_bytes=resources.part_bytes,
+            part_bytes=resources.options.remote.part_bytes,
             key=self._stem + ".log",
             metadata=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
             check_cancelled=self._check_cancelled,
@@ -349,19 +335,19 @@ class SegmentUploader:
         ready = replace(row, remote=remote, records=validator.records)
         self._check_cancelled()
         metadata = build_object_metadata(ready, self._owner)
-        stored = self._resources.store.put(remote.indexes_key, body, crc32c=crc, metadata=metadata)
+        stored = self._resources.bucket.store.put(remote.indexes_key, body, crc32c=crc, metadata=metadata)
         self._indexes_sent = True
         check_response(stored, len(body), crc)
         return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
 
     def _fetch_etag(self, key: str) -> str | None:
         """Request the ETag that an upload response omitted, as Ceph RGW does for multipart uploads."""
-        return self._resources.store.head(key).etag or None
+        return self._resources.bucket.store.head(key).etag or None
 
     # --- the commit --------------------------------------------------------------------------------------------------
     def _put_manifest(self, row: CatalogSegment, manifest: bytes) -> str | None:
         """Write the manifest and return its ETag, if known. After an unknown outcome, the row stays COPY_STARTED."""
-        store, key = self._resources.store, row.remote.manifest_key
+        store, key = self._resources.bucket.store, row.remote.manifest_key
         crc = crc32c(manifest)
         metadata = build_object_metadata(row, self._owner)
         try:

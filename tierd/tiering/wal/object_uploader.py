@@ -136,6 +136,7 @@ _SKIPPED_CHUNKS = 7
 class ObjectContent:
     position: WalPosition
     previous: WalPosition | None
+    """With it, a reader can tell a lost object from a failed upload."""
     cut_ms: int
     state: State
     partitions: Sequence[PartitionUpdate]

@@ -280,9 +280,7 @@ class WalReleaser:
     async def release_covered(self) -> None:
         """Release the objects that nothing needs. The number of reads is logarithmic in that of the objects."""
         needed = self.objects.list_needed()
-        if not needed:
-            return
-        if await self.describe_reuse() is not None:
+        if not needed or await self.describe_reuse() is not None:
             return
         policy = self._build_policy(await self._read_starts())
         count = await _count_releasable(needed, partial(self._can_release, policy))
@@ -377,9 +375,7 @@ class WalReleaser:
     async def _can_release(self, policy: ReleasePolicy, position: WalPosition) -> bool:
         """Return whether nothing needs the objects up to *position*."""
         state = await self._read_state(position)
-        if any(policy.iter_holds(position, state)):
-            return False
-        return not self._has_needed_sections(position)
+        return not any(policy.iter_holds(position, state)) and not self._has_needed_sections(position)
 
     def _has_needed_sections(self, position: WalPosition) -> bool:
         return any(is_needed(position) for is_needed in self.section_holds)
@@ -561,14 +557,10 @@ class WalCleaner:
 
     def _is_deletable(self, position: WalPosition, now_ms: int) -> bool:
         is_past_grace_period = position < self._due_before
-        if not is_past_grace_period:
-            return False
         was_refused_recently = self._retry_ms.get(position, now_ms) > now_ms
-        if was_refused_recently:
+        if not is_past_grace_period or was_refused_recently:
             return False
-        if self._objects.is_void(position):
-            return self._is_past_age_guard(position)
-        return True
+        return not self._objects.is_void(position) or self._is_past_age_guard(position)
 
     def _is_past_age_guard(self, position: WalPosition) -> bool:
         """There is no deadline while the clock guard finds the local clock wrong."""
@@ -586,9 +578,7 @@ class WalCleaner:
         self._overdue_hold = await self._find_reported_hold(holds if old else [])
         if last_overdue is None or not holds:
             return
-        is_idle = False
-        if last_overdue in old:
-            is_idle = await self.releaser.is_idle_since(last_overdue)
+        is_idle = last_overdue in old and await self.releaser.is_idle_since(last_overdue)
         try:
             await self.releaser.move_records(holds, as_segments=is_idle)
         except (TierdError, OSError) as error:

@@ -193,7 +193,14 @@ class WalWriter:
         table = table.prune(self.keeps_row)
         state = table.build_state(cut)
         sections = await self._collect_sections(cut, state)
-        content = self._build_content(cut, admitted, state, sections, previous.position)
+        content = ObjectContent(
+            position=WalPosition(self._context.claim.epoch, cut.sequence),
+            previous=None if previous.position == WAL_START else previous.position,
+            cut_ms=cut.cut_ms,
+            state=state,
+            partitions=[update for update in cut.partitions if update.ranges and update.part not in admitted.left_out],
+            sections={section.name: section.data for section in sections},
+        )
 
         has_batches = bool(content.partitions)
         has_changed_section = any(section.is_change for section in sections)
@@ -219,19 +226,6 @@ class WalWriter:
             for section in await provider.build_sections(cut, state):
                 by_name[section.name] = section
         return list(by_name.values())
-
-    def _build_content(
-        self, cut: Cut, admitted: Admitted, state: State, sections: Sequence[WalSection], previous: WalPosition
-    ) -> ObjectContent:
-        """Each object names the *previous* one, so that a reader can tell a lost object from a failed upload."""
-        return ObjectContent(
-            position=WalPosition(self._context.claim.epoch, cut.sequence),
-            previous=None if previous == WAL_START else previous,
-            cut_ms=cut.cut_ms,
-            state=state,
-            partitions=[update for update in cut.partitions if update.ranges and update.part not in admitted.left_out],
-            sections={section.name: section.data for section in sections},
-        )
 
     async def _upload(self, content: ObjectContent) -> None:
         context = self._context

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.state_files import CUTS
 from tierd.reader.catalog.partition_loader import read_head_end
 from tierd.remote.format.heads import Head, HeadFields, update_head
@@ -36,7 +36,7 @@ from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topic
 from tierd.tiering.interface.command_results import ProgressCallback
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.commands.erasure_planner import ErasurePlanner
-from tierd.watch.model.head_coverage import with_erasure
+from tierd.watch.model.head_coverage import describe_first_head, with_erasure
 from tierd.watch.model.replicas import FULL_ROUND
 from tierd.watch.watch_tierer import WatchTierer
 
@@ -85,15 +85,8 @@ class WatchEraser:
         """Keep the head's epoch and node. The new incarnation makes the leader reload the partition. Blocking."""
         context = self.tierer.context
         topic_id, partition = erased.topic_id, erased.partition
-        first = Head(
-            topic=erasure.topic,
-            topic_id=topic_id,
-            partition=partition,
-            epoch=-1,
-            node=context.node,
-            incarnation=Uuid(bytes(16)),
-            updated_ms=0,
-        )
+        name = TopicPartition(erasure.topic, partition)
+        first = replace(describe_first_head(name, erased.part, context.node, 0), begun_at=None)
 
         def change(current: Head | None) -> Head:
             head = with_erasure(current or first, erased, is_complete=erasure.before_ms is None)

@@ -82,6 +82,7 @@ class _Candidate:
     is_origin_led: bool = False
 
 
+@dataclass(eq=False)
 class DeletedTopicRetention:
     """Finds the archived topics that Kafka has deleted, and applies the retention that is configured for them.
 
@@ -90,30 +91,21 @@ class DeletedTopicRetention:
     does: on the node that leads its partition, or once it is confirmed as deleted.
     """
 
-    def __init__(
-        self,
-        context: TiererContext,
-        catalog: Catalog,
-        inventory: BucketInventory,
-        broker: BrokerState,
-        look_up: Callable[[Collection[str]], TopicLookup],
-        blocking_reason: Callable[[], str | None],
-        notices: Callable[[], Collection[Notice]] = tuple,
-        *,
-        includes_deleted: bool = True,
-    ) -> None:
-        """*catalog* is used for nothing else. *look_up* queries the cluster, and blocks."""
-        self._notices = notices
-        self._includes_deleted = includes_deleted
-        self._context = context
-        self._catalog = catalog
-        self._inventory = inventory
-        self._broker = broker
-        self._look_up = look_up
-        self._blocking_reason = blocking_reason
-        refusals = RefusedDeletes(catalog)
+    context: TiererContext
+    catalog: Catalog
+    """It is used for nothing else."""
+    inventory: BucketInventory
+    broker: BrokerState
+    look_up: Callable[[Collection[str]], TopicLookup]
+    """Queries the cluster, and blocks."""
+    blocking_reason: Callable[[], str | None]
+    notices: Callable[[], Collection[Notice]] = tuple
+    includes_deleted: bool = True
+
+    def __post_init__(self) -> None:
+        context, refusals = self.context, RefusedDeletes(self.catalog)
         self._retention = LeaderlessRetention(
-            context.bucket, catalog, refusals, context.now_ms, context.options.age_guard_ms
+            context.bucket, self.catalog, refusals, context.now_ms, context.options.age_guard_ms
         )
         self._schedules: dict[PartitionId, _Schedule] = {}
         self._deleted: set[Uuid] = set()
@@ -127,7 +119,7 @@ class DeletedTopicRetention:
     async def run(self) -> None:
         """Check at the retention interval until cancelled. Only unexpected errors are raised."""
         while True:
-            await asyncio.sleep(self._context.options.retention_interval_ms / 1000)
+            await asyncio.sleep(self.context.options.retention_interval_ms / 1000)
             await self.run_once()
 
     async def run_once(self) -> None:
@@ -143,17 +135,17 @@ class DeletedTopicRetention:
 
     @property
     def _is_suspended(self) -> bool:
-        return self._context.paused is not None or self._blocking_reason() is not None
+        return self.context.paused is not None or self.blocking_reason() is not None
 
     async def _check(self) -> None:
-        context, heads = self._context, self._inventory.heads
+        context, heads = self.context, self.inventory.heads
         candidates = self._find_candidates(heads)
         settings = {part: candidate.settings for part, candidate in candidates.items()}
         self._failures.retain(Operation.RETENTION, {None, *settings, *(c.origin_id for c in candidates.values())})
-        for row in self._catalog.partitions() if heads else ():
+        for row in self.catalog.partitions() if heads else ():
             if row.part not in settings:
                 self._schedules.pop(row.part, None)
-                await asyncio.to_thread(self._catalog.reset_partition, row.part)
+                await asyncio.to_thread(self.catalog.reset_partition, row.part)
         now_ms = context.now_ms()
         due = [
             part
@@ -167,7 +159,7 @@ class DeletedTopicRetention:
         await context.bucket.transfers.for_each(
             [part for part in due if candidates[part].is_origin_led or candidates[part].origin_id in confirmed],
             lambda part: self._apply(TopicPartition(heads[part].topic, part.partition), part, settings[part]),
-            self._inventory.count_at_once(due),
+            self.inventory.count_at_once(due),
         )
 
     def _find_candidates(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, _Candidate]:
@@ -176,19 +168,19 @@ class DeletedTopicRetention:
         Those with expired segments need no limit, because removing it cancels their deletes.
         The topic file's `config` is not consulted, so the limits can only come from tierd's own configuration.
         """
-        topics = self._context.options.topics
+        topics = self.context.options.topics
         if self._settings[0] is not topics:
             self._settings = topics, cache(topics.resolve_watched)
-        notices = [notice for notice in self._notices() if notice.displaced is not None]
+        notices = [notice for notice in self.notices() if notice.displaced is not None]
         names = {notice.topic for notice in notices}
         expired = {part for part, head in heads.items() if head.expiry is not None and head.expiry.archived}
-        includes_deleted = self._includes_deleted and bool(topics.topics or expired)
+        includes_deleted = self.includes_deleted and bool(topics.topics or expired)
         if includes_deleted:
             names.update(head.topic for head in heads.values())
-        settings = {name: self._settings[1](name) for name in names if self._broker.is_selected(name)}
+        settings = {name: self._settings[1](name) for name in names if self.broker.is_selected(name)}
         tiered = {name: found for name, found in settings.items() if found.remote_storage_enable}
         limited = {name: found for name, found in tiered.items() if found.lets_go or expired}
-        local = {part.topic_id for part in self._broker.replicas} if limited else set()
+        local = {part.topic_id for part in self.broker.replicas} if limited else set()
         candidates = {
             part: _Candidate(limited[head.topic], head.topic, part.topic_id)
             for part, head in (heads.items() if limited and includes_deleted else ())
@@ -197,7 +189,7 @@ class DeletedTopicRetention:
         for notice in notices:
             assert notice.displaced is not None
             part = PartitionId(notice.displaced.topic_id, notice.partition)
-            is_led = self._context.ownership.owns(notice.part)
+            is_led = self.context.ownership.owns(notice.part)
             if part in heads and notice.topic in limited and (is_led or notice.part in candidates):
                 found = limited[notice.topic]
                 if is_led:  # the delete delay of a live topic cannot be changed in watch mode
@@ -209,7 +201,7 @@ class DeletedTopicRetention:
         self, candidates: Mapping[PartitionId, _Candidate], expired: Collection[PartitionId]
     ) -> dict[PartitionId, _Candidate]:
         """Keep the limits that the last known cleanup policy of each origin permits."""
-        topics, policies = self._context.options.topics, self._context.policies
+        topics, policies = self.context.options.topics, self.context.policies
         limited: dict[PartitionId, _Candidate] = {}
         unknown: dict[Uuid, str] = {}
         for part, candidate in candidates.items():
@@ -225,8 +217,8 @@ class DeletedTopicRetention:
 
     async def _find_deleted(self, names: Mapping[Uuid, str]) -> set[Uuid]:
         """Return those of the topics that the archived cluster states are deleted. Raises TierdError."""
-        context, bucket = self._context, self._context.bucket
-        lookup = await asyncio.to_thread(self._look_up, set(names.values()))
+        context, bucket = self.context, self.context.bucket
+        lookup = await asyncio.to_thread(self.look_up, set(names.values()))
         # A topic that Kafka has under the same id needs no request to the bucket.
         doubtful = [topic_id for topic_id, name in names.items() if lookup.topic_ids.get(name) != topic_id]
         for topic_id in names.keys() - doubtful:
@@ -254,7 +246,7 @@ class DeletedTopicRetention:
 
     def _require_archived_cluster(self, cluster_id: str) -> None:
         """Raise TierdError unless the archive belongs to this Kafka cluster. Blocking."""
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         archive = read_archive(bucket.store, bucket.keys)
         if archive is None or archive.kafka_cluster is None:
             raise TierdError(
@@ -268,7 +260,7 @@ class DeletedTopicRetention:
             )
 
     async def _apply(self, name: TopicPartition, part: PartitionId, settings: TopicSettings) -> None:
-        context = self._context
+        context = self.context
         if self._is_suspended:
             return
         try:
@@ -293,9 +285,9 @@ class DeletedTopicRetention:
             )
 
     def _list_failures(self) -> Iterator[Failure]:
-        displaced = {notice.displaced.topic for notice in self._notices() if notice.displaced is not None}
+        displaced = {notice.displaced.topic for notice in self.notices() if notice.displaced is not None}
         for failure in self._failures.current():
-            is_of_displaced = failure.topic in displaced or not self._includes_deleted
+            is_of_displaced = failure.topic in displaced or not self.includes_deleted
             subject = "displaced records" if is_of_displaced else "watch.deleted.topics.retention"
             yield replace(failure, error=f"{subject}: {failure.error}")
 

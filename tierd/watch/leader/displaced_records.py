@@ -200,17 +200,7 @@ class DisplacedKeeper:
         kept = self._choose_topic(records)
         write_displaced_topic_file(self.bucket, name.topic, part, kept, records.rows[0].remote.append_ms)
         self._update_head(records, kept, (), is_new=True)
-        notice = Notice(
-            topic=name.topic,
-            topic_id=part.topic_id,
-            partition=part.partition,
-            notice_id=kept.topic_id,
-            start=records.start,
-            stop=records.stop,
-            noticed_ms=self.now_ms(),
-            displaced=kept,
-        )
-        create_notice(self.bucket.store, self.bucket.keys, notice)
+        write_displacement_notice(self.bucket, name.topic, part, (records.start, records.stop), kept, self.now_ms())
         fields = {"partition": str(name), "start": records.start, "stop": records.stop, "kept_as": kept.topic}
         log.warning("Kafka has truncated archived records; keeping them as another topic", extra=fields)
         return kept
@@ -296,6 +286,22 @@ def write_displaced_topic_file(
         adopted=True,
     )
     put_topic(bucket.store, bucket.keys, file, on_rotten=lambda raw, why: None)
+
+
+def write_displacement_notice(
+    bucket: Bucket, topic: str, part: PartitionId, span: tuple[int, int], kept: Displacement, now_ms: int
+) -> None:
+    notice = Notice(
+        topic=topic,
+        topic_id=part.topic_id,
+        partition=part.partition,
+        notice_id=kept.topic_id,
+        start=span[0],
+        stop=span[1],
+        noticed_ms=now_ms,
+        displaced=kept,
+    )
+    create_notice(bucket.store, bucket.keys, notice)
 
 
 def _is_unused(head: Head | None) -> bool:

@@ -459,8 +459,5 @@ def _choose_slice(pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: 
 def _continues(earlier: SliceRequest, later: SliceRequest) -> bool:
     """Return whether both requests are for the same growing prefix, so that the earlier slice is still of use."""
     is_growing = isinstance(earlier.segment, ConfirmedPrefix) and isinstance(later.segment, ConfirmedPrefix)
-    return is_growing and (earlier.directory, earlier.segment.base, earlier.start) == (
-        later.directory,
-        later.segment.base,
-        later.start,
-    )
+    is_same_file = (earlier.directory, earlier.segment.base) == (later.directory, later.segment.base)
+    return is_growing and is_same_file and earlier.start == later.start

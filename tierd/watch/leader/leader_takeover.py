@@ -131,12 +131,10 @@ class LeaderTakeover:
         """List again, because the previous leader may have committed a segment while the head was being written."""
         # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
-        is_corrupt = previous.is_head_corrupt
         while True:
             listed = self._list(name, part, head)
-            if (
-                compared := self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
-            ) is not None:
+            compared = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=previous.is_head_corrupt)
+            if compared is not None:
                 break
             head = head and with_omitted_entries(self.bucket.store, self.bucket.keys, head)
         diverged, displaced = compared
@@ -238,10 +236,7 @@ def _ends_in_known_epoch(remote: Sequence[RemoteSegment], epochs: Sequence[Epoch
 
 def _require_no_later_leader(name: TopicPartition, stored: StoredHead | None, epoch: int) -> None:
     """Raise ClaimLost if the head was written for a leader epoch after *epoch*."""
-    if stored is None:
-        return
-    head = stored.head
-    if head.node is not None and head.epoch > epoch:
+    if stored is not None and (head := stored.head).node is not None and head.epoch > epoch:
         raise ClaimLost(f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than {epoch}")
 
 

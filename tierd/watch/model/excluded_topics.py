@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
 from functools import cache
 
-from tierd.base.text import printable
+from tierd.base.text import list_some, printable
 from tierd.config.source_cluster import is_archived_by_name
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, TopicDefaults
 from tierd.config.topic_settings import TopicSettings
@@ -66,11 +66,8 @@ def summarize_exclusions(topics: Iterable[ExcludedTopic]) -> Iterator[str]:
         by_cause.setdefault((excluded.detail, excluded.remedy), []).append(excluded.topic)
     causes = list(by_cause.items())
     for (detail, remedy), names in causes[:_MAX_LINES]:
-        listed = ", ".join(names[:_MAX_NAMED_TOPICS])
-        if len(names) > _MAX_NAMED_TOPICS:
-            listed += f" and {len(names) - _MAX_NAMED_TOPICS} more"
         advice = "" if remedy is None else f"; to archive {'it' if len(names) == 1 else 'them'}, {remedy}"
-        yield f"not archived ({printable(detail)}): {printable(listed)}{advice}"
+        yield f"not archived ({printable(detail)}): {printable(list_some(names, _MAX_NAMED_TOPICS))}{advice}"
     if omitted := sum(len(names) for _, names in causes[_MAX_LINES:]):
         yield f"not archived (other reasons): {omitted} more; `tierd status --json` lists all"
 

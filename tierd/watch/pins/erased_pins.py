@@ -2,10 +2,11 @@
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import lru_cache
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -148,12 +149,4 @@ def _scan_epochs(folder: Path, base: int, stop: int, inode: int) -> tuple[EpochS
                 yield EpochStart(header.leader_epoch, header.base_offset if position else base)
                 position += header.size_bytes
 
-    return tuple(_drop_repeated(read()))
-
-
-def _drop_repeated(epochs: Iterable[EpochStart]) -> Iterator[EpochStart]:
-    last = None
-    for entry in epochs:
-        if entry.epoch != last:
-            yield entry
-        last = entry.epoch
+    return tuple(next(run) for _, run in groupby(read(), lambda entry: entry.epoch))

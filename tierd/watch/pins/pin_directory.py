@@ -188,11 +188,8 @@ def list_topic_folders(pin_dir: Path) -> list[Path]:
 def list_partition_folders(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
     """Yield the partition folders and ignore other entries. Raises OSError."""
     for folder in sorted(topic.iterdir()):
-        topic_id, dash, number = (
-            folder.name[:ID_CHARS],
-            folder.name[ID_CHARS : ID_CHARS + 1],
-            folder.name[ID_CHARS + 1 :],
-        )
+        name = folder.name
+        topic_id, dash, number = name[:ID_CHARS], name[ID_CHARS : ID_CHARS + 1], name[ID_CHARS + 1 :]
         try:
             part = PartitionId(Uuid.parse(topic_id), int(number))
         except ValueError:
@@ -257,7 +254,7 @@ def transfer_segments(
                 continue
             temporary, stat = target / f"{path.name}{file_names.TMP}", path.stat()
             with path.open("rb") as file:
-                copy_bytes(disk, file.fileno(), 0, stat.st_size, temporary)
+                copy_bytes(disk, file.fileno(), stat.st_size, temporary)
             disk.set_mtime(temporary, stat.st_mtime_ns // 1_000_000)
             disk.fsync_file(temporary)
             disk.replace(temporary, target / path.name)
@@ -274,11 +271,11 @@ def _try_link(disk: Disk, source: Path, target: Path) -> bool:
     return True
 
 
-def copy_bytes(disk: Disk, fd: int, start: int, stop: int, target: Path) -> None:
-    """Write bytes [start, stop) of *fd* to *target*, without syncing."""
+def copy_bytes(disk: Disk, fd: int, size_bytes: int, target: Path) -> None:
+    """Write the first *size_bytes* of *fd* to *target*, without syncing."""
     with closing(disk.open(target, create=True)) as writer:
-        for at in range(start, stop, _COPY_BYTES):
-            writer.pwrite(os.pread(fd, min(_COPY_BYTES, stop - at), at), at - start)
+        for at in range(0, size_bytes, _COPY_BYTES):
+            writer.pwrite(os.pread(fd, min(_COPY_BYTES, size_bytes - at), at), at)
 
 
 def remove_unused_files(

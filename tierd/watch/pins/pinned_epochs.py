@@ -195,7 +195,7 @@ def _copy_prefix(disk: Disk, source: Path, folder: Path, segment: SegmentView, s
     _recreate(folder)
     prefix = SegmentSlicer(source, segment).slice(segment.base, stop)
     with open_log(source, segment.base) as file:
-        copy_bytes(disk, file.fd, 0, prefix.size_bytes, folder / file_names.log_file(segment.base))
+        copy_bytes(disk, file.fd, prefix.size_bytes, folder / file_names.log_file(segment.base))
     disk.write_new(folder / file_names.snapshot_file(stop), prefix.snapshot)
     if prefix.aborted:  # Kafka writes no empty transaction index
         disk.write_new(folder / file_names.txn_index_file(segment.base), encode_txn_index(list(prefix.aborted)))

@@ -15,11 +15,11 @@ from tierd.base.offset_ranges import Span
 from tierd.reader.catalog.overlap_resolution import epoch_at
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.remote.format.heads import Head, read_head, update_head
-from tierd.remote.format.notices import Displacement, Notice, create_notice
+from tierd.remote.format.notices import Displacement
 from tierd.remote.format.topic_files import displaced_name
 from tierd.remote.format.views import EpochStart
 from tierd.remote.stores.factory import Bucket
-from tierd.watch.leader.displaced_records import write_displaced_topic_file
+from tierd.watch.leader.displaced_records import write_displaced_topic_file, write_displacement_notice
 from tierd.watch.model.head_coverage import (
     ErasedRecords,
     LastRecord,
@@ -101,7 +101,7 @@ class PinDestinations:
     def _create(self, destination: Destination, epoch: int, *, is_reuse: bool) -> None:
         """Create the topic file, the head and the notice, in this order, unless the head lists a segment."""
         store, keys, partition = self.bucket.store, self.bucket.keys, self.part.partition
-        start, stop = destination.span
+        start, _ = destination.span
         kept = Displacement(topic=destination.name.topic, topic_id=destination.part.topic_id, is_reuse=is_reuse)
         first = Head(
             topic=kept.topic,
@@ -126,17 +126,7 @@ class PinDestinations:
         stored = update_head(store, keys, change, topic=kept.topic, topic_id=kept.topic_id, partition=partition)
         if stored.head.copied_to is not None:
             return
-        notice = Notice(
-            topic=self.name.topic,
-            topic_id=self.part.topic_id,
-            partition=partition,
-            notice_id=kept.topic_id,
-            start=start,
-            stop=stop,
-            noticed_ms=self.now_ms,
-            displaced=kept,
-        )
-        create_notice(store, keys, notice)
+        write_displacement_notice(self.bucket, self.name.topic, self.part, destination.span, kept, self.now_ms)
         fields = {"partition": str(self.name), "start": start, "kept_as": kept.topic}
         log.warning("archiving pinned records as another topic because of a truncation in Kafka", extra=fields)
 

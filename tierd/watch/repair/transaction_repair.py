@@ -31,9 +31,8 @@ from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.format.indexes import AbortedEntry, parse_txn_index
 from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload.log_object import UploadWindow
-from tierd.tiering.upload.runner import create_resources
 from tierd.tiering.upload.segment_slice import KafkaLog, SegmentSlice
-from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.leader.due_uploads import build_view
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments
@@ -102,7 +101,7 @@ class TransactionRepair:
             settings = options.topics.resolve(self.name.topic, adopted=True)
             view = build_view(self.name, self.part, pinned, ends, settings, head.log_start, KafkaLog())
             window = UploadWindow(bucket.transfers, lambda: options.remote)
-            resources = create_resources(bucket, scratch, self.clock, options, window)
+            resources = UploadResources(bucket, scratch, self.clock, options, window)
             writer = WriterIdentity(epoch=head.epoch, incarnation=None)
             return to_head_entry(SegmentUploader(resources, writer, view, whole).run())
 

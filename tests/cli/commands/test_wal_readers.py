@@ -454,14 +454,14 @@ def test_groups_lists_the_offsets_in_the_wal_of_a_mirror(wal, run):
     assert list_offsets(run("groups", "--json")) == [("billing", 7)]
 
 
-def test_groups_warns_if_the_wal_has_lost_commits(wal, run):
+def test_groups_fails_if_the_wal_has_lost_commits(wal, run):
     wal.commit(1)
     last = wal.commit(2)
     wal.write_record()
     wal.bucket.store.delete([last])
     result = run("groups", "--json")
-    assert (result.code, list_offsets(result)) == (0, [("g", 1)])
-    assert "warning: offset commits were in a missing or corrupt WAL object" in result.err
+    assert (result.code, list_offsets(result)) == (1, [("g", 1)])
+    assert "offset commits were in a missing or corrupt WAL object" in result.err
 
 
 def encode_snapshot(wal, offset):

@@ -60,21 +60,23 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     For a share group, OFFSET is the start offset, below which every record is finished. Warnings name the groups that
     could not be archived.
 
-    Exits with 1 if the newest snapshot is corrupt. The newest intact one is then listed, if there is one.
+    Exits with 1 if the newest offsets are corrupt, lost or unreadable. The newest intact ones are then listed.
     """
     bucket = archive.reader.inventory.bucket
 
     def rehearse(_: object) -> None:
-        view, _ = add_logged_offsets(bucket)
+        view = add_logged_offsets(bucket).bucket
         _read_offsets(view, include_deleted=archive.reader.include_deleted)
         list(_corrupt(bucket))
         read_archived_groups(view, None)
 
     if thaw is not None:
         return thaw.run(bucket, rehearse)
-    view, wal_warnings = add_logged_offsets(bucket)
+    logged = add_logged_offsets(bucket)
+    view = logged.bucket
     file = _read_offsets(view, include_deleted=archive.reader.include_deleted)
-    problems = [f"{key} is corrupt, so offsets may be old or missing; run `tierd verify`" for key in _corrupt(bucket)]
+    corrupt = [f"{key} is corrupt, so offsets may be old or missing; run `tierd verify`" for key in _corrupt(bucket)]
+    problems = [*corrupt, *logged.failures]
     offsets: dict[str, list[GroupOffset]] = defaultdict(list)
     for part in file.groups if file else ():
         offsets[part.group] += part.offsets
@@ -86,11 +88,11 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     if group is not None and group not in names and not problems:
         close = get_close_matches(group, names, n=1)
         hint = f"did you mean {_escape(close[0])}?" if close else "`tierd groups` lists its groups"
-        hint = "; ".join([*wal_warnings, hint])
+        hint = "; ".join([*logged.warnings, hint])
         if group in inventory.unarchived:
             hint = inventory.unarchived[group].explanation
         raise GroupNotArchived(f"{bucket.url} has no offsets of group '{_escape(group)}'; {hint}")
-    warnings = [*wal_warnings, *inventory.describe_unarchived()]
+    warnings = [*logged.warnings, *inventory.describe_unarchived()]
     document = {
         "url": bucket.url,
         "taken_ms": None if file is None else file.taken_ms,
@@ -106,7 +108,7 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
         click.echo(f"warning: {warning}", err=True)
     for problem in problems:
         click.echo(problem, err=True)
-    if problems:
+    if corrupt:
         print_damage_advice(archive.settings, is_certain=True)
     return Exit.FAILED if problems else Exit.DONE
 

@@ -32,7 +32,15 @@ from tierd.reader.wal.mirror_section_reader import (
 from tierd.reader.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan, retry_if_changed
 from tierd.reader.wal.stored_logs import StoredLog
 from tierd.reader.wal.tail import is_void, list_wal_objects, read_first_needed
-from tierd.reader.wal.view_scope import StoredLogCache, TopicFilter, ViewScope, WalPartition, WalReport, WalView
+from tierd.reader.wal.view_scope import (
+    LoggedOffsets,
+    StoredLogCache,
+    TopicFilter,
+    ViewScope,
+    WalPartition,
+    WalReport,
+    WalView,
+)
 from tierd.remote.errors import HistoryUnavailable
 from tierd.remote.format.claims import is_mirror_run
 from tierd.remote.format.documents import NewerFormat
@@ -289,13 +297,13 @@ def find_logged_ms(plan: WalPlan) -> int:
     return min(plan.cut_ms or 0, plan.tail.stored_ms or 0)
 
 
-def overlay_logged_files(bucket: Bucket) -> tuple[Bucket, list[str]]:
-    """Return a view of *bucket* with the `logged` files, and what they may lack. Raise its errors or NewerFormat."""
+def overlay_logged_files(bucket: Bucket) -> LoggedOffsets:
+    """Return a view of *bucket* with the `logged` files. Raise its errors or NewerFormat."""
     plan = read_plan(bucket, wants=lambda topic, part: False)
     documents = build_documents(bucket, plan, lambda topic, topic_id: False)
     objects = [LocalObject.of_bytes(key, raw, find_logged_ms(plan)) for key, raw in documents.logged.items()]
-    notes = filter(None, [*documents.failures, *documents.warnings, describe_purged_wal_end(bucket)])
-    return replace(bucket, store=OverlayStore(bucket.store, objects)), list(notes)
+    warnings = list(filter(None, [*documents.warnings, describe_purged_wal_end(bucket)]))
+    return LoggedOffsets(replace(bucket, store=OverlayStore(bucket.store, objects)), warnings, documents.failures)
 
 
 def _encode_coverage(bucket: Bucket, plan: WalPlan, cut_ms: int) -> bytes:

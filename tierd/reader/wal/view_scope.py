@@ -94,6 +94,17 @@ class WalView:
     """The key of the newest object, if its loss makes the end of every partition unknown."""
 
 
+@dataclass(frozen=True, slots=True)
+class LoggedOffsets:
+    """A view of a bucket to which only the group offsets of the WAL are added."""
+
+    bucket: Bucket
+    warnings: Sequence[str] = ()
+    """Why the offsets may be out of date."""
+    failures: Sequence[str] = ()
+    """Which offsets are known to be missing or unread."""
+
+
 # --- Keeps what one view has read of each partition for the next one, so that idle partitions cost no request.
 # Blocking.
 #
@@ -230,16 +241,13 @@ def open_scoped_view(
         yield view
 
 
-def add_logged_offsets(bucket: Bucket) -> tuple[Bucket, list[str]]:
-    """Return a view of *bucket* with only the group offsets of the WAL added, and why these may be out of date.
-
-    Blocking; downloads no batches. Raise RemoteUnavailable or NewerFormat.
-    """
+def add_logged_offsets(bucket: Bucket) -> LoggedOffsets:
+    """Blocking; downloads no batches. Raise RemoteUnavailable or NewerFormat."""
     if not has_wal(bucket):
-        return bucket, []
+        return LoggedOffsets(bucket)
     from tierd.reader.wal.view import overlay_logged_files  # slow to import
 
     try:
         return overlay_logged_files(bucket)
     except (Archived, AccessRefused, RequestRefused) as error:
-        return bucket, [f"cannot read the write-ahead log, which may have newer offsets: {error}"]
+        return LoggedOffsets(bucket, (), [f"cannot read the write-ahead log, which may have newer offsets: {error}"])

@@ -46,6 +46,12 @@ def small_journal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_commit, "MAX_ENTRY_BYTES", MAX_ENTRY_BYTES)
 
 
+@pytest.fixture(autouse=True)
+def stopped_cpu_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The CPU time would decide when a flush yields, and so change the steps of a seed."""
+    monkeypatch.setattr("time.thread_time", lambda: 0.0)
+
+
 class SeededLoop(asyncio.SelectorEventLoop):
     """Runs the work of threads itself, after a random number of turns, so that a seed repeats its steps."""
 

@@ -1,6 +1,7 @@
 """Flushes, rolls, checkpoints and retention; calls to and from the tierer; status."""
 
 import asyncio
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -486,3 +487,16 @@ def test_large_eviction_lets_other_tasks_run(tiered: RunningBroker, monkeypatch:
 
     assert len(ends) > 2
     assert tiered.run(observe()) == set(ends[:-1])
+
+
+def test_unreadable_partition_does_not_stop_the_retention_of_others(plain, clock, monkeypatch):
+    for topic in ("t", "u"):
+        fill(plain, topic, retention_ms=str(HOUR_MS))
+
+    def fail():
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(plain.log("t"), "view", fail)
+    clock.advance(HOUR_MS + 1)
+    step(plain)
+    assert (plain.log("t").log_start, plain.log("u").log_start) == (0, 60)

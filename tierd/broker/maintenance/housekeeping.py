@@ -282,8 +282,8 @@ class Housekeeping:
                 continue
             if self._tier is not None and partition.tiered:
                 continue
-            view = partition.view()
             try:
+                view = partition.view()
                 start = await self._validated_log_start(partition, verdict)
                 if start > view.log_start:
                     moving[partition] = start

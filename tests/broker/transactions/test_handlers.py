@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import confluent_kafka
 import pytest
@@ -16,6 +17,8 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from kit.golden import golden
+from tierd.base.errors import DiskFull
+from tierd.broker.topics.manager import TopicManager
 from tierd.broker.transactions.state_machine import State, TransactionMetadata
 from tierd.broker.transactions.state_store import decode_key, decode_transaction
 from tierd.config.model import TransactionSettings
@@ -339,3 +342,11 @@ def test_kafka_python_commits(broker: RunningBroker, client: Client) -> None:
     producer.commit_transaction()
     producer.close()
     assert client.fetch("t", 0).last_stable_offset == 2
+
+
+def test_add_offsets_is_retriable_while_the_offsets_topic_cannot_be_created(broker, client, monkeypatch):
+    fields = {"transactional_id": "x", "producer_id": init(client).producer_id, "producer_epoch": 0, "group_id": "g"}
+    with monkeypatch.context() as patch:
+        patch.setattr(TopicManager, "ensure", AsyncMock(side_effect=DiskFull("the disk is full")))
+        assert client.call(OFFSETS, 3, **fields).error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
+    assert client.call(OFFSETS, 3, **fields).error_code == NONE

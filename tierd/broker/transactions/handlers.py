@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
-from tierd.base.errors import DiskFull
+from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import NO_ID, TopicPartition
 from tierd.broker.common.ports import Fields, Handler, group_by_topic, partition_of
 from tierd.broker.common.regex import InvalidPattern, Pattern
@@ -167,6 +167,8 @@ class TransactionHandlers:
             await self._transactions.add(request.transactional_id, producer, [offsets], version=0)
         except TransactionError as error:
             return {"error_code": _code(header, error)}
+        except TierdError, OSError:  # the topic cannot be created now
+            return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE}
         return {"error_code": ErrorCode.NONE}
 
     async def end(self, header: RequestHeader, request: Any) -> Fields:

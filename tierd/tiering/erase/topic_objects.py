@@ -32,7 +32,7 @@ from tierd.remote.stores.file.store import FileStore
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.view import SegmentView
 from tierd.tiering.erase.plan import EraseTarget, Remainder, RemainderKind, is_older
-from tierd.tiering.sweep.old_versions import OldVersions, purge_versions
+from tierd.tiering.sweep.old_versions import OldVersions, index_refused, purge_versions
 
 # --- Lists what a bucket keeps apart from its objects: old versions, multipart uploads and retained blobs. Blocking.
 _SOFT_DELETE = (
@@ -293,8 +293,7 @@ class TopicObjects(ErasableObjects):
         def is_selected(key: str) -> bool:
             return isinstance(name := keys.parse(key), IndexKey) and (stop is None or name.first < stop)
 
-        outcomes = store.delete([info.key for info in store.list(folder) if is_selected(info.key)])
-        refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+        refused = index_refused(store.delete([info.key for info in store.list(folder) if is_selected(info.key)]))
         if self._versioned is not None:
             refused |= purge_versions(
                 self._versioned, [old for old in self._list_versions(folder) if is_selected(old.key)]
@@ -360,7 +359,7 @@ class TopicObjects(ErasableObjects):
             has_found, keys = True, list(chain.from_iterable(batch))
             outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
             outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
-            refused |= {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+            refused |= index_refused(outcomes)
         if self._versioned is not None:
             versions = (old for old in self._list_versions(folder) if is_due(old.key))
             for due in batched(versions, _BATCH_SIZE, strict=False):

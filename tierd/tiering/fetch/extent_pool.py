@@ -9,6 +9,7 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Coroutine
+from dataclasses import dataclass, field
 from functools import partial
 
 from tierd.base.errors import CorruptFile
@@ -37,26 +38,21 @@ from tierd.tiering.fetch.range_fetcher import FetchedExtent, RangeFetcher, Segme
 log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class ExtentPool:
-    def __init__(
-        self,
-        cache: DiskCache,
-        fetcher: RangeFetcher,
-        indexes: RemoteIndexCache,
-        downloads: DownloadQueue,
-        options: ReaderOptions,
-    ) -> None:
-        self._cache = cache
-        self._fetcher = fetcher
-        self._indexes = indexes
-        self._downloads = downloads
-        self._large_batch_bytes = max(options.first_bytes // 2, HEADER_BYTES)
-        self._table_bytes = options.table_bytes
-        self._stretch_bytes = options.stretch_bytes
-        self._tables: OrderedDict[Slot, int] = OrderedDict()
-        self._tables_bytes = 0
-        self._segments: dict[Uuid, SegmentSlots] = {}
-        self._leftovers = Leftovers()
+    cache: DiskCache
+    fetcher: RangeFetcher
+    indexes: RemoteIndexCache
+    downloads: DownloadQueue
+    options: ReaderOptions
+    _tables: OrderedDict[Slot, int] = field(default_factory=OrderedDict)
+    _tables_bytes: int = 0
+    _segments: dict[Uuid, SegmentSlots] = field(default_factory=dict)
+    _leftovers: Leftovers = field(default_factory=Leftovers)
+
+    @property
+    def _large_batch_bytes(self) -> int:
+        return max(self.options.first_bytes // 2, HEADER_BYTES)
 
     def slots(self, segment_id: Uuid) -> SegmentSlots:
         """Return the slots of a segment, or an empty, unregistered SegmentSlots."""
@@ -64,7 +60,7 @@ class ExtentPool:
 
     def restore(self, name: ExtentName, size_bytes: int) -> bool:
         """Register a cache file from an earlier run, to be validated on first use. Return False if it is unusable."""
-        slots = self._get_or_create_slots(name.segment_id)
+        slots = self._segments.setdefault(name.segment_id, SegmentSlots(name.segment_id))
         overlaps = slots.at(name.start) is not None or (slots.map.next_start(name.start) or name.stop) < name.stop
         if size_bytes != name.stop - name.start or overlaps:
             return False
@@ -74,23 +70,23 @@ class ExtentPool:
 
     def start(self, segment: RemoteSegment, extent: Extent, *, urgent: bool) -> Slot:
         """Start downloading *extent*, which must not overlap an existing slot."""
-        slots = self._get_or_create_slots(segment.segment_id)
+        slots = self._segments.setdefault(segment.segment_id, SegmentSlots(segment.segment_id))
         slot = slots.begin(extent)
         leftover = self._leftovers.take(segment.segment_id, slot.start)
         slot.download = download = Download(
-            partial(self._fetcher.extent, segment, extent, leftover),
+            partial(self.fetcher.extent, segment, extent, leftover),
             urgent=urgent,
-            size_bytes=self._fetcher.download_bytes(segment, extent, len(leftover)),
-            memory_bytes=partial(self._fetcher.prepare, segment),
+            size_bytes=self.fetcher.download_bytes(segment, extent, len(leftover)),
+            memory_bytes=partial(self.fetcher.prepare, segment),
         )
-        self._downloads.expect(download)
+        self.downloads.expect(download)
         self._run(slot, self._download(slots, slot, extent.range.length, download))
         return slot
 
     def read_ahead(self, segment: RemoteSegment, extent: Extent) -> bool:
         """Like `start`, for a range that no reader waits for. Return False if the download budget has no space."""
         leftover_bytes = self._leftovers.length(segment.segment_id, extent.range.start)
-        if not self._downloads.allows_read_ahead(self._fetcher.download_bytes(segment, extent, leftover_bytes)):
+        if not self.downloads.allows_read_ahead(self.fetcher.download_bytes(segment, extent, leftover_bytes)):
             return False
         self.start(segment, extent, urgent=False)
         return True
@@ -110,7 +106,7 @@ class ExtentPool:
         while True:
             slot = self.slots(segment.segment_id).holding(offset)
             if slot is None:
-                known = await self._indexes.boundaries(segment) if needs_index else self._cached_boundaries(segment)
+                known = await self.indexes.boundaries(segment) if needs_index else self._cached_boundaries(segment)
                 position = max(known.at_or_below(offset), self.slots(segment.segment_id).known_below(offset), position)
                 if position >= segment.size_bytes:
                     return None
@@ -130,7 +126,7 @@ class ExtentPool:
 
     async def read_header(self, segment: RemoteSegment, position: int, offset: int) -> BatchHeader | None:
         """Download only the batch header at *position*, without a CRC check. Return None unless it has *offset*."""
-        header = await self._downloads.run(Download(partial(self._fetcher.header, segment, position), urgent=True))
+        header = await self.downloads.run(Download(partial(self.fetcher.header, segment, position), urgent=True))
         return header if header is not None and header.base_offset <= offset < header.next_offset else None
 
     async def _try_likely_position(self, segment: RemoteSegment, offset: int, want_bytes: int) -> None:
@@ -138,11 +134,11 @@ class ExtentPool:
 
         The guess is not trusted: `locate` uses the range only if its validated batches include the offset.
         """
-        known = await self._indexes.boundaries_near(segment, offset)
+        known = await self.indexes.boundaries_near(segment, offset)
         slots = self.slots(segment.segment_id)
         certain = known.at_or_below(offset)
         likely = known.large_batch_at(offset, self._large_batch_bytes) or certain
-        is_checked_path = likely == certain and known is self._indexes.cached_boundaries(segment)
+        is_checked_path = likely == certain and known is self.indexes.cached_boundaries(segment)
         if is_checked_path or not known.positions or slots.holding(offset) is not None:
             return
         position = max(likely, slots.known_below(offset))
@@ -155,7 +151,7 @@ class ExtentPool:
             log.debug("no valid batches at the likely position", extra={"error": str(error)})
 
     def _cached_boundaries(self, segment: RemoteSegment) -> BatchBoundaries:
-        return self._indexes.cached_boundaries(segment) or BatchBoundaries.unknown(segment.base, segment.size_bytes)
+        return self.indexes.cached_boundaries(segment) or BatchBoundaries.unknown(segment.base, segment.size_bytes)
 
     def _slot_at(self, segment: RemoteSegment, known: BatchBoundaries, position: int, want_bytes: int) -> Slot:
         """Return the slot with the batch at *position*. If there is none, start an urgent download."""
@@ -163,8 +159,8 @@ class ExtentPool:
         if (slot := slots.at(position)) is not None:
             return slot
         if not known.positions:  # make the range large enough for one batch
-            want_bytes = max(want_bytes, min(_estimate_batch_bytes(segment), self._stretch_bytes))
-        extent = next_extent(known, slots.map, position, want_bytes, self._stretch_bytes)
+            want_bytes = max(want_bytes, min(_estimate_batch_bytes(segment), self.options.stretch_bytes))
+        extent = next_extent(known, slots.map, position, want_bytes, self.options.stretch_bytes)
         return self.start(segment, extent, urgent=True)
 
     def cached_table(self, slot: Slot) -> ExtentBatchTable | None:
@@ -179,7 +175,7 @@ class ExtentPool:
         self._leftovers.forget(segment_id)
         for slot in self.slots(segment_id).all():
             if slot.file is not None:
-                self._cache.drop(slot.file)
+                self.cache.drop(slot.file)
 
     @property
     def segment_ids(self) -> set[Uuid]:
@@ -203,14 +199,14 @@ class ExtentPool:
             self._run(slot, self._rebuild_table(slot, slot.file))
         if slot.loading is not None:
             if slot.download is not None:
-                self._downloads.promote(slot.download)
+                self.downloads.promote(slot.download)
             slot.waiters += 1
             try:
                 await asyncio.shield(slot.loading)
             finally:
                 slot.waiters -= 1
                 if slot.file is not None:
-                    self._cache.unprotect(slot.file)
+                    self.cache.unprotect(slot.file)
         if slot.table is not None:
             self._tables.move_to_end(slot)
         return slot.table
@@ -223,17 +219,17 @@ class ExtentPool:
         self, slots: SegmentSlots, slot: Slot, size_bytes: int, download: Download[FetchedExtent]
     ) -> None:
         try:
-            if not await self._cache.reserve(size_bytes, wait=download.urgent):
+            if not await self.cache.reserve(size_bytes, wait=download.urgent):
                 return
             try:
-                fetched = await self._downloads.run(download)
+                fetched = await self.downloads.run(download)
             finally:
-                self._cache.unreserve(size_bytes)
+                self.cache.unreserve(size_bytes)
             self._complete(slots, slot, fetched.name, fetched.table)
             if fetched.leftover and slots.at(slot.stop) is None:
                 self._leftovers.put(slot.segment_id, slot.stop, fetched.leftover)
         finally:
-            self._downloads.abandon(download)
+            self.downloads.abandon(download)
             slot.loading = slot.download = None
             if slot.file is None:
                 self._remove(slots, slot)
@@ -242,24 +238,24 @@ class ExtentPool:
         """Validate a cached extent and rebuild its table. An invalid file is dropped."""
         fd = None
         try:
-            fd = self._cache.acquire_if_exists(file)
+            fd = self.cache.acquire_if_exists(file)
             if fd is None:
                 return
             table = await asyncio.to_thread(_validate_file, fd, file, slot)
         finally:
             slot.loading = None  # also after a failure, so that the next caller retries
             if fd is not None:
-                self._cache.release(file)
+                self.cache.release(file)
         if table is None:
-            self._cache.drop(file)
+            self.cache.drop(file)
         elif slot.file is not None:
             self._keep_table(slot, table)
 
     def _complete(self, slots: SegmentSlots, slot: Slot, name: ExtentName, table: ExtentBatchTable | None) -> None:
-        file = self._cache.add(str(name), name.stop - name.start, lambda: self._remove(slots, slot))
+        file = self.cache.add(str(name), name.stop - name.start, lambda: self._remove(slots, slot))
         slots.complete(slot, file, name)
         if slot.waiters:  # a download that waits for cache space runs before them, and would evict the file
-            self._cache.protect(file)
+            self.cache.protect(file)
         if table is not None:
             self._keep_table(slot, table)
 
@@ -273,15 +269,10 @@ class ExtentPool:
         slot.table = table
         self._tables[slot] = table.memory_bytes
         self._tables_bytes += table.memory_bytes
-        while self._tables_bytes > self._table_bytes and len(self._tables) > 1:
+        while self._tables_bytes > self.options.table_bytes and len(self._tables) > 1:
             oldest, size_bytes = self._tables.popitem(last=False)
             oldest.table = None
             self._tables_bytes -= size_bytes
-
-    def _get_or_create_slots(self, segment_id: Uuid) -> SegmentSlots:
-        if (slots := self._segments.get(segment_id)) is None:
-            slots = self._segments[segment_id] = SegmentSlots(segment_id)
-        return slots
 
 
 def _estimate_batch_bytes(segment: RemoteSegment) -> int:
@@ -292,8 +283,7 @@ def _estimate_batch_bytes(segment: RemoteSegment) -> int:
 
 def _log_failure(task: asyncio.Task[None]) -> None:
     """Log a failed download. Waiters receive the error themselves, but read-ahead has no waiter."""
-    error = None if task.cancelled() else task.exception()
-    if error is not None:
+    if not task.cancelled() and (error := task.exception()) is not None:
         log.debug("download failed", extra={"error": str(error)})
 
 

@@ -195,9 +195,6 @@ class ExtentBatchTable:
         position = self.position(number)
         return BatchRange(position, self.stops[number] - position, self.nexts[number])
 
-    def base_offset(self, number: int) -> int:
-        return self.bases[number]
-
     def find(self, offset: int) -> int | None:
         """Return the number of the first batch with last offset >= *offset*, or None."""
         number = bisect_right(self.nexts, offset)

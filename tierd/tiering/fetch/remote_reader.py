@@ -312,7 +312,7 @@ class RemoteReader:
         """
 
         async def collect(first: _Response, start: int, stop: int) -> list[AbortedEntry]:
-            start = max(start, first.start.table.base_offset(first.start.number))  # a marker before it is lost
+            start = max(start, first.start.table.bases[first.start.number])  # a marker before it is lost
             return await self._aborted.collect(first.start.segment, start, stop)
 
         if len(responses) > 1:
@@ -345,8 +345,8 @@ class RemoteReader:
             file = slot.file
             if (fd := self._cache.acquire_if_exists(file)) is None:
                 break
-            if not first and response.next_offset < table.base_offset(number):
-                response.holes.append((response.next_offset, table.base_offset(number)))
+            if not first and response.next_offset < table.bases[number]:
+                response.holes.append((response.next_offset, table.bases[number]))
             response.spans.append(FileSpan(fd, batches.position, batches.length))
             response.files.append(file)
             response.length += batches.length
@@ -482,20 +482,15 @@ def _iter_response_limits(aborted: Iterable[AbortedEntry], holes: Sequence[Span]
         yield from (start for start, stop in holes if start <= entry.marker_offset < stop)
 
 
+@dataclass(eq=False)
 class AbortedTxnFinder:
     """Reads the transaction indexes that a response needs. Call `invalidate` for every change of the segments."""
 
-    def __init__(
-        self,
-        catalog: SegmentQueries,
-        indexes: RemoteIndexCache,
-        is_skippable_gap: Callable[[PartitionId, int, int], bool],
-    ) -> None:
-        self._catalog = catalog
-        self._indexes = indexes
-        self._is_skippable_gap = is_skippable_gap
-        self._versions: dict[PartitionId, object] = {}
-        """A partition's value is replaced whenever its segments change."""
+    catalog: SegmentQueries
+    indexes: RemoteIndexCache
+    is_skippable_gap: Callable[[PartitionId, int, int], bool]
+    _versions: dict[PartitionId, object] = field(default_factory=dict)
+    """A partition's value is replaced whenever its segments change."""
 
     def invalidate(self, part: PartitionId) -> None:
         """Record that segments were added, changed or removed. Thread-safe."""
@@ -509,14 +504,14 @@ class AbortedTxnFinder:
         """
         while True:
             version = self._versions.get(first.part)
-            current = self._catalog.covering(first.part, first.base) or first
+            current = self.catalog.covering(first.part, first.base) or first
             search = AbortSearch(start, stop)
             await self._collect_once(current, search)
             if self._versions.get(first.part) is version:
                 return search.found
 
     async def _collect_once(self, first: RemoteSegment, search: AbortSearch) -> None:
-        catalog, part, load = self._catalog, first.part, self._indexes.aborted
+        catalog, part, load = self.catalog, first.part, self.indexes.aborted
         if first.layout.transaction is not None and search.add_index(await load(first)):
             return
         ends = [stop for _, stop in catalog.list_spans(part) if stop > first.base] or [first.next_base]
@@ -535,19 +530,19 @@ class AbortedTxnFinder:
                     return
                 break
             position = segment.base + 1
-        if len(ends) > 1 or self._is_skippable_gap(part, ends[0], ends[0] + 1):
+        if len(ends) > 1 or self.is_skippable_gap(part, ends[0], ends[0] + 1):
             for before_gap in catalog.find_last(part, first.base, ends[0], HAS_RECORDS):
-                search.add_index(await self._indexes.aborted_by_gap(before_gap))
+                search.add_index(await self.indexes.aborted_by_gap(before_gap))
 
     async def _is_decided_before(self, part: PartitionId, offset: int, search: AbortSearch) -> bool:
         """Return whether the producer snapshot at *offset* has none of the response's transactions as open.
 
         That saves loading all later pages, because a head does not say which of them have a transaction index.
         """
-        last = next(iter(self._catalog.find_last(part, 0, offset, HAS_RECORDS)), None)
+        last = next(iter(self.catalog.find_last(part, 0, offset, HAS_RECORDS)), None)
         if last is None or offset < search.stop:
             return False
         try:
-            return search.ends_with(last, [entry.first_offset for entry in await self._indexes.aborted_by_gap(last)])
+            return search.ends_with(last, [entry.first_offset for entry in await self.indexes.aborted_by_gap(last)])
         except CorruptFile:  # the later indexes can still decide
             return False

@@ -58,26 +58,19 @@ class _HiddenTimes:
         return next((offset for peak_ms, offset in self.peaks if peak_ms >= timestamp_ms), None)
 
 
+@dataclass(eq=False)
 class TimestampLookup:
     """Finds offsets by timestamp in remote segments, for ListOffsets.
 
     Event loop only. Catalog rows and records are scanned in threads.
     """
 
-    def __init__(
-        self,
-        catalog: SegmentQueries,
-        pool: ExtentPool,
-        indexes: RemoteIndexCache,
-        cache: DiskCache,
-        want_bytes: int,
-    ) -> None:
-        self._catalog = catalog
-        self._pool = pool
-        self._indexes = indexes
-        self._cache = cache
-        self._want_bytes = want_bytes
-        self._hidden: dict[Uuid, _HiddenTimes] = {}
+    catalog: SegmentQueries
+    pool: ExtentPool
+    indexes: RemoteIndexCache
+    cache: DiskCache
+    want_bytes: int
+    _hidden: dict[Uuid, _HiddenTimes] = field(default_factory=dict)
 
     def forget(self, segment_id: Uuid) -> None:
         self._hidden.pop(segment_id, None)
@@ -85,7 +78,7 @@ class TimestampLookup:
     async def first_at(self, part: PartitionId, timestamp_ms: int, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*, including control records."""
         while start < stop:
-            segments, first = await asyncio.to_thread(list_for_time, self._catalog, part, timestamp_ms, start, stop)
+            segments, first = await asyncio.to_thread(list_for_time, self.catalog, part, timestamp_ms, start, stop)
             segments = self._add_known_hidden(segments, part, start, stop if first is None else first.base)
             if (found := await self._first_among(segments, timestamp_ms, start, stop)) is not None or first is None:
                 return found
@@ -169,9 +162,9 @@ class TimestampLookup:
 
     async def _last_lacks_timestamp(self, segment: RemoteSegment) -> bool:
         last_offset = segment.next_base - 1
-        known = await self._indexes.boundaries_near(segment, last_offset)
-        position = self._pool.header_position(segment, known, last_offset)
-        if position is not None and (header := await self._pool.read_header(segment, position, last_offset)):
+        known = await self.indexes.boundaries_near(segment, last_offset)
+        position = self.pool.header_position(segment, known, last_offset)
+        if position is not None and (header := await self.pool.read_header(segment, position, last_offset)):
             return header.lacks_max_timestamp
         return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
 
@@ -181,7 +174,7 @@ class TimestampLookup:
         Stop early at one that reaches *until_ms*.
         """
         hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment, segment.base))
-        scan, want_bytes = partial(_hidden_in, check is TimestampCheck.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
+        scan, want_bytes = partial(_hidden_in, check is TimestampCheck.IF_FIRST), _FULL_SCAN_FACTOR * self.want_bytes
         while (begin := hidden.next_offset) < segment.next_base:
             if until_ms is not None and hidden.first_offset_at(until_ms) is not None:
                 return
@@ -195,12 +188,12 @@ class TimestampLookup:
 
     def _list_for_largest(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
         """Return the segments with the largest timestamps, and those that may hide a larger one. Blocking."""
-        largest = list_largest(self._catalog, part, start, stop)
+        largest = list_largest(self.catalog, part, start, stop)
         known_ms = max((segment.largest_timestamp_ms or 0 for segment in largest), default=-1)
-        blocks = (block for block in self._catalog.list_blocks(part) if block.end_offset > start and block.start < stop)
+        blocks = (block for block in self.catalog.list_blocks(part) if block.end_offset > start and block.start < stop)
         if all(block.undated_append_ms is None for block in blocks):
             return largest
-        return [*largest, *list_for_time(self._catalog, part, known_ms + 1, start, stop)[0]]
+        return [*largest, *list_for_time(self.catalog, part, known_ms + 1, start, stop)[0]]
 
     def _add_known_hidden(
         self, segments: list[RemoteSegment], part: PartitionId, start: int, stop: int
@@ -222,18 +215,18 @@ class TimestampLookup:
         hidden_at = self._hidden_of(segment).first_offset_at(timestamp_ms)
         if hidden_at is not None and (segment.largest_timestamp_ms or 0) < timestamp_ms:
             return await search_from(hidden_at)
-        if segment.size_bytes <= self._want_bytes:
+        if segment.size_bytes <= self.want_bytes:
             return await search_from(segment.base)
-        times, known = await self._indexes.times_and_boundaries(segment)
+        times, known = await self.indexes.times_and_boundaries(segment)
         entry = times.entry_at(timestamp_ms - 1)
         if entry is None:
             return await search_from(segment.base, self._range_bytes(times, known, timestamp_ms, segment.base))
         entry_ms, offset = entry
-        position = self._pool.header_position(segment, known, offset)
+        position = self.pool.header_position(segment, known, offset)
         if position is not None:  # the entry's batch is large, and its header is enough to confirm the entry
             want_bytes = self._range_bytes(times, known, timestamp_ms, offset + 1)
             header, found = await asyncio.gather(
-                self._pool.read_header(segment, position, offset), search_from(offset + 1, want_bytes)
+                self.pool.read_header(segment, position, offset), search_from(offset + 1, want_bytes)
             )
             if header is not None and _has_timestamp(header, entry_ms):
                 return found
@@ -245,11 +238,11 @@ class TimestampLookup:
         """Return the size of a range from *offset* into the first indexed batch that reaches *timestamp_ms*."""
         at = bisect_left(times.timestamps, timestamp_ms)
         if at == len(times) or not known.positions:
-            return self._want_bytes
-        start = known.large_batch_at(offset, self._want_bytes // 2) or known.at_or_below(offset)
+            return self.want_bytes
+        start = known.large_batch_at(offset, self.want_bytes // 2) or known.at_or_below(offset)
         distance_bytes = max(0, known.at_or_below(times.offsets[at]) - start)
-        margin_bytes = distance_bytes // 8 + self._want_bytes // _MARGIN_DIVISOR
-        return min(distance_bytes + margin_bytes, _FULL_SCAN_FACTOR * self._want_bytes)
+        margin_bytes = distance_bytes // 8 + self.want_bytes // _MARGIN_DIVISOR
+        return min(distance_bytes + margin_bytes, _FULL_SCAN_FACTOR * self.want_bytes)
 
     async def _is_confirmed(self, segment: RemoteSegment, timestamp_ms: int, offset: int, want_bytes: int) -> bool:
         """Whether the batch at *offset* has the timestamp that a time index entry records for it. A checksum does not
@@ -257,7 +250,7 @@ class TimestampLookup:
 
         def compare(fd: int, name: str, table: ExtentBatchTable, number: int) -> bool:
             header, _ = next(_batches(fd, table, number, segment.next_base, name))
-            return table.base_offset(number) <= offset and _has_timestamp(header, timestamp_ms)
+            return table.bases[number] <= offset and _has_timestamp(header, timestamp_ms)
 
         return bool(await self._scan(segment, offset, offset + 1, compare, want_bytes))
 
@@ -284,20 +277,20 @@ class TimestampLookup:
         """Run *scan* over the extents of *segment* from offset *begin* to *stop*, until it finds something."""
         position = 0
         while begin < min(stop, segment.next_base):
-            located = await self._pool.locate(segment, begin, want_bytes or self._want_bytes, position)
+            located = await self.pool.locate(segment, begin, want_bytes or self.want_bytes, position)
             if located is None or located[0].file is None:
                 return None
             slot, table, number = located
             file = located[0].file
-            if (fd := self._cache.acquire_if_exists(file)) is None:
+            if (fd := self.cache.acquire_if_exists(file)) is None:
                 continue
             try:
                 found = await asyncio.to_thread(scan, fd, segment.log_key, table, number)
             finally:
-                self._cache.release(file)
+                self.cache.release(file)
             if found is not None:
                 return found
-            begin, position, want_bytes = slot.next_offset, slot.stop, max(want_bytes, self._want_bytes)
+            begin, position, want_bytes = slot.next_offset, slot.stop, max(want_bytes, self.want_bytes)
         return None
 
 

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from tierd.base.errors import CorruptFile, TierdError
@@ -48,47 +48,43 @@ log = logging.getLogger(__name__)
 _ANY_PARTITION = PartitionId(NO_ID, 0)
 
 
+@dataclass(eq=False)
 class PresenceCheck:
     """A bucket that does not respond is no finding, and raises no error."""
 
-    def __init__(
-        self,
-        context: TiererContext,
-        publisher: MetadataPublisher,
-        integrity: IntegrityChecker,
-        scheduler: UploadScheduler,
-    ) -> None:
-        self._context = context
-        self._publisher = publisher
-        self._integrity = integrity
-        self._scheduler = scheduler
-        self._uploaded: set[Uuid] = set()
-        """The topics with an upload since their last probe. That may have created their folder again."""
-        self._turns: deque[Uuid] = deque()
-        self._reported: set[PartitionId] = set()
-        """The partitions in which this check has found losses, until those are repaired or accepted."""
-        self._has_new_loss = False
-        """Whether the rest of the archive has yet to be checked after a loss."""
-        self._is_archive_object_damaged = False
-        context.failures.add_source(self._list_failures)
+    context: TiererContext
+    publisher: MetadataPublisher
+    integrity: IntegrityChecker
+    scheduler: UploadScheduler
+    _uploaded: set[Uuid] = field(default_factory=set)
+    """The topics with an upload since their last probe. That may have created their folder again."""
+    _turns: deque[Uuid] = field(default_factory=deque)
+    _reported: set[PartitionId] = field(default_factory=set)
+    """The partitions in which this check has found losses, until those are repaired or accepted."""
+    _has_new_loss: bool = False
+    """Whether the rest of the archive has yet to be checked after a loss."""
+    _is_archive_object_damaged: bool = False
+
+    def __post_init__(self) -> None:
+        self.context.failures.add_source(self._list_failures)
 
     def record_upload(self, part: PartitionId) -> None:
         self._uploaded.add(part.topic_id)
 
     async def check_all(self) -> None:
         """Check the bucket and its topics now, for a command that is about to report that everything is archived."""
-        if not self._context.outages.is_active:
+        if not self.context.outages.is_active:
             await self.check_bucket()
             await self.check_topics()
 
     # --- the bucket --------------------------------------------------------------------------------------------------
     async def check_bucket(self, max_age_ms: int = 0) -> None:
         """Verify ownership. Suspend the claim if it or the archive object is gone, and resume once they are back."""
-        context, status = self._context, self._context.claim_status
+        context, status = self.context, self.context.claim_status
         try:
             if status.is_emptied and await context.blocking(self._is_restored):
                 status.resume()
-                self._scheduler.retry_now()
+                self.scheduler.retry_now()
             elif context.held and self._is_unclaimed and not await context.blocking(self._has_archive_object):
                 status.suspend(context.bucket.url, context.bucket.keys.archive)
         except ClaimLost as lost:
@@ -99,32 +95,32 @@ class PresenceCheck:
 
     @property
     def _is_unclaimed(self) -> bool:
-        return self._context.options.watch is not None
+        return self.context.options.watch is not None
 
     def _has_archive_object(self) -> bool:
         """Return whether the bucket has the archive object with the catalog's archive id. Blocking."""
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         found = read_archive(bucket.store, bucket.keys)
-        return found is not None and str(found.archive_id) == self._context.catalog.get(ARCHIVE_ID)
+        return found is not None and str(found.archive_id) == self.context.catalog.get(ARCHIVE_ID)
 
     async def _check_archive_object(self) -> None:
         try:
-            self._is_archive_object_damaged = not await self._context.blocking(self._has_archive_object)
+            self._is_archive_object_damaged = not await self.context.blocking(self._has_archive_object)
         except CorruptFile:
             self._is_archive_object_damaged = True
 
     def _is_restored(self) -> bool:
         """Another run may have claimed the same epoch in the emptied bucket. Blocking."""
         if not self._is_unclaimed:
-            bucket, epoch = self._context.bucket, self._context.claim.epoch
+            bucket, epoch = self.context.bucket, self.context.claim.epoch
             claims.check_not_fenced(bucket.store, bucket.keys, epoch)
             claim = claims.read_claim(bucket.store, bucket.keys, epoch)
-            if claim is None or claim.incarnation != self._context.ownership.incarnation:
+            if claim is None or claim.incarnation != self.context.ownership.incarnation:
                 return False
         return self._has_archive_object()
 
     def _list_failures(self) -> Iterator[Failure]:
-        context = self._context
+        context = self.context
         if self._is_unclaimed and context.claim_status.is_emptied:  # the other modes show the claim's detail
             yield Failure(operation=Operation.ARCHIVE, error=context.claim.detail)
         if self._is_archive_object_damaged:
@@ -144,7 +140,7 @@ class PresenceCheck:
     # --- topics ------------------------------------------------------------------------------------------------------
     async def check_topics(self) -> None:
         """Probe the oldest segment of each topic that may be gone. If it is, check all segments."""
-        context = self._context
+        context = self.context
         if not context.held or context.outages.is_active:
             return
         topics = self._group_archived()
@@ -169,7 +165,7 @@ class PresenceCheck:
 
     def _group_archived(self) -> dict[Uuid, list[PartitionId]]:
         """Return the partitions that may have segments in the bucket, and no loss that is reported already."""
-        context = self._context
+        context = self.context
         topics: dict[Uuid, list[PartitionId]] = {}
         for part in context.views:
             row = context.catalog.partition(part)
@@ -183,7 +179,7 @@ class PresenceCheck:
         """Of many topics, return those without a folder. Some stores list empty folders, so add one more in turn."""
         if len(idle) <= MAX_PROBED_TOPICS:
             return idle
-        context, keys = self._context, self._context.bucket.keys
+        context, keys = self.context, self.context.bucket.keys
         views = filter(None, (context.views.get(topics[topic_id][0]) for topic_id in idle))
         expected = {view.id.topic_id: keys.topic_folder(view.name.topic, view.id.topic_id) for view in views}
         folders = await context.blocking(lambda: set(context.bucket.store.list_folders(keys.prefix)))
@@ -200,17 +196,17 @@ class PresenceCheck:
         await self._check_topic(parts)
 
     async def _check_topic(self, parts: Sequence[PartitionId]) -> None:
-        if not self._context.held:
+        if not self.context.held:
             return
         # In watch mode, another node may have erased the segment. The write then releases the partition.
-        current = await self._publisher.write_each(parts)
+        current = await self.publisher.write_each(parts)
         if current:
-            await self._publisher.rewrite_topic(parts[0].topic_id)  # its file may have been deleted too
-        await self._context.bucket.transfers.for_each(sorted(current), self._check_segments)
+            await self.publisher.rewrite_topic(parts[0].topic_id)  # its file may have been deleted too
+        await self.context.bucket.transfers.for_each(sorted(current), self._check_segments)
 
     def _find_oldest(self, part: PartitionId) -> CatalogSegment | None:
         """Return the first live segment that has objects, among those that are known to be loaded."""
-        catalog = self._context.catalog
+        catalog = self.context.catalog
         offset = self._find_checked_start(part)
         while (segment := catalog.oldest_above(part, offset)) is not None:
             if segment.size_bytes:
@@ -220,7 +216,7 @@ class PresenceCheck:
 
     def _find_checked_start(self, part: PartitionId) -> int:
         """Return the log start offset or, until the partition is loaded, the base offset of its last segment."""
-        catalog = self._context.catalog
+        catalog = self.context.catalog
         row = catalog.partition(part)
         log_start = 0 if row is None else row.log_start or 0
         if catalog.is_loaded(part):
@@ -230,7 +226,7 @@ class PresenceCheck:
 
     async def _has_data(self, row: CatalogSegment) -> bool:
         """Return whether the segment's `.log` object exists and has not been overwritten."""
-        context = self._context
+        context = self.context
         try:
             info = await context.blocking(partial(context.bucket.store.head, row.remote.log_key))
         except NotFound:
@@ -241,18 +237,18 @@ class PresenceCheck:
         return fault is None
 
     async def _check_segments(self, part: PartitionId) -> None:
-        context = self._context
+        context = self.context
         start = 0 if context.catalog.is_loaded(part) else self._find_checked_start(part)
-        await self._integrity.check_range(part, (start, MAX_OFFSET), with_oldest=True)
+        await self.integrity.check_range(part, (start, MAX_OFFSET), with_oldest=True)
         if context.losses.ids(part) and part not in self._reported:
             self._reported.add(part)
             self._has_new_loss = True
 
     async def _check_if_restored(self, part: PartitionId) -> None:
-        catalog = self._context.catalog
-        for loss in self._context.losses.of(part)[:1]:
+        catalog = self.context.catalog
+        for loss in self.context.losses.of(part)[:1]:
             row = catalog.segment(part, loss.base, loss.segment_id)
-            if row is not None and not self._context.losses.is_corrupt(loss.segment_id) and await self._has_data(row):
+            if row is not None and not self.context.losses.is_corrupt(loss.segment_id) and await self._has_data(row):
                 await self._check_segments(part)
 
 

@@ -51,6 +51,7 @@ from tierd.tiering.context.fan_out import FanOut, require_ownership
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import COMMIT_WITHIN_MS
 from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
+from tierd.tiering.sweep.old_versions import index_refused
 from tierd.tiering.upload.publisher import MetadataPublisher
 
 log = logging.getLogger(__name__)
@@ -349,10 +350,10 @@ def _abort_unfinished_uploads(bucket: Bucket, rows: Sequence[CatalogSegment]) ->
 
 def _delete_objects(bucket: Bucket, rows: Sequence[CatalogSegment]) -> dict[str, DeleteOutcome]:
     """Delete the manifests, and then the data of those that are gone. Return the refusals by key."""
-    refused = _index_refused(bucket.store.delete([row.remote.manifest_key for row in rows]))
+    refused = index_refused(bucket.store.delete([row.remote.manifest_key for row in rows]))
     without_manifest = [row.remote for row in rows if row.remote.manifest_key not in refused]
     data_keys = [key for remote in without_manifest for key in (remote.log_key, remote.indexes_key)]
-    return refused | _index_refused(bucket.store.delete(data_keys))
+    return refused | index_refused(bucket.store.delete(data_keys))
 
 
 def _record_outcomes(
@@ -386,7 +387,3 @@ def _record_outcomes(
     summaries = {part: BatchRefusal.of(outcomes) for part, outcomes in refused_by_partition.items()}
     refusals.record_batch(summaries, retry_ms)
     return deleted
-
-
-def _index_refused(outcomes: Sequence[DeleteOutcome]) -> dict[str, DeleteOutcome]:
-    return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}

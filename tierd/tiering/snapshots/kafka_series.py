@@ -6,7 +6,7 @@ Blocking.
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull
@@ -57,6 +57,7 @@ class Loaded[T]:
     """Whether the newest file is unreadable, so that it needs a successor even without a change."""
 
 
+@dataclass(eq=False)
 class SnapshotSeries[T]:
     """Reads the current file of a series and writes its successor.
 
@@ -64,25 +65,16 @@ class SnapshotSeries[T]:
     only a cache, so this holds even if an abandoned call is still running. All methods raise the bucket's errors.
     """
 
-    def __init__(
-        self,
-        bucket: Bucket,
-        catalog: Catalog,
-        series: KafkaSeries,
-        parse: Callable[[bytes, str], T],
-        encode: Callable[[T], bytes],
-        clock_guard: ClockGuard | None = None,
-    ) -> None:
-        """Without a *clock_guard*, no files are deleted."""
-        self._clock_guard = clock_guard
-        self._bucket = bucket
-        self._catalog = catalog
-        self._series = series
-        self._parse = parse
-        self._encode = encode
-        self._listed: int | None = None
-        """The highest sequence seen so far."""
-        self._loaded: Loaded[T] = Loaded()
+    bucket: Bucket
+    catalog: Catalog
+    series: KafkaSeries
+    parse: Callable[[bytes, str], T]
+    encode: Callable[[T], bytes]
+    clock_guard: ClockGuard | None = None
+    """Without one, no files are deleted."""
+    _listed: int | None = None
+    """The highest sequence seen so far."""
+    _loaded: Loaded[T] = field(default_factory=Loaded)
 
     def poll(self) -> bool:
         """Return whether another writer has added a file since the last call of any method."""
@@ -92,48 +84,48 @@ class SnapshotSeries[T]:
 
     def load(self, *, reread: bool = False) -> Loaded[T]:
         """An unchanged series costs one LIST, unless *reread* is set. Raises NewerFormat."""
-        newest, store, loaded = self._find_newest(), self._bucket.store, self._loaded
+        newest, store, loaded = self._find_newest(), self.bucket.store, self._loaded
         if newest is None:
             loaded = Loaded()
         elif reread or newest.sequence + 1 != loaded.next_sequence:
-            loaded = Loaded(newest.sequence + 1, next(read_snapshots(store, [newest], self._parse), None))
+            loaded = Loaded(newest.sequence + 1, next(read_snapshots(store, [newest], self.parse), None))
             if loaded.content is None:
-                older = [file for file in list_snapshots(store, self._bucket.keys, self._series) if file < newest]
-                loaded = Loaded(loaded.next_sequence, next(read_snapshots(store, older, self._parse), None), True)
+                older = [file for file in list_snapshots(store, self.bucket.keys, self.series) if file < newest]
+                loaded = Loaded(loaded.next_sequence, next(read_snapshots(store, older, self.parse), None), True)
         self._loaded = loaded
         return loaded
 
     def write(self, previous: Loaded[T], content: T) -> None:
         """Write the successor of *previous*. Raises PreconditionFailed if another writer was first."""
         sequence = previous.next_sequence
-        put_snapshot(self._bucket.store, self._bucket.keys, self._series, sequence, self._encode(content))
+        put_snapshot(self.bucket.store, self.bucket.keys, self.series, sequence, self.encode(content))
         self._listed, self._loaded = sequence, Loaded(sequence + 1, content)
         with suppress(DiskFull):  # only `find_missing_snapshots` needs it
-            self._catalog.put(_written_key(self._series), str(sequence))
-        is_clock_trusted = self._clock_guard is not None and self._clock_guard.check().is_trusted
+            self.catalog.put(_written_key(self.series), str(sequence))
+        is_clock_trusted = self.clock_guard is not None and self.clock_guard.check().is_trusted
         if sequence and sequence % PRUNE_EVERY == 0 and is_clock_trusted:
             try:
                 self._prune()
             except BUCKET_ERRORS as error:  # costs only space, and the next pruning includes these files
-                log.warning("cannot delete old snapshots of Kafka's metadata: %s", error, extra={"of": self._series})
+                log.warning("cannot delete old snapshots of Kafka's metadata: %s", error, extra={"of": self.series})
 
     def _find_newest(self) -> ListedSnapshot | None:
-        store, keys = self._bucket.store, self._bucket.keys
-        listed = list_snapshots(store, keys, self._series, self._listed or 0)
+        store, keys = self.bucket.store, self.bucket.keys
+        listed = list_snapshots(store, keys, self.series, self._listed or 0)
         if self._listed and not listed:  # files were removed by another client
-            listed = list_snapshots(store, keys, self._series)
+            listed = list_snapshots(store, keys, self.series)
         self._listed = listed[-1].sequence if listed else None
         return listed[-1] if listed else None
 
     def _prune(self) -> None:
-        listed = list_snapshots(self._bucket.store, self._bucket.keys, self._series)
+        listed = list_snapshots(self.bucket.store, self.bucket.keys, self.series)
         keys = {BackupFile(0, file.sequence, file.modified_ms): file.key for file in listed}
         now_ms = listed[-1].modified_ms if listed else 0  # a wrong clock may have given an earlier file a later time
-        needed_from_ms = _find_earliest_cut(self._bucket, now_ms) if self._series is KafkaSeries.GROUPS else None
+        needed_from_ms = _find_earliest_cut(self.bucket, now_ms) if self.series is KafkaSeries.GROUPS else None
         obsolete = select_obsolete(keys, now_ms, needed_from_ms)
-        outcomes = self._bucket.store.delete([keys[file] for file in obsolete]) if obsolete else ()
+        outcomes = self.bucket.store.delete([keys[file] for file in obsolete]) if obsolete else ()
         if refused := [outcome.refused for outcome in outcomes if outcome.refused is not None]:
-            fields = {"of": self._series, "files": len(refused)}
+            fields = {"of": self.series, "files": len(refused)}
             log.warning("the bucket refused to delete old snapshots of Kafka's metadata: %s", refused[0], extra=fields)
 
 

@@ -167,9 +167,14 @@ def purge_versions(store: VersionedStore, batch: Sequence[OldVersions]) -> dict[
     """Permanently delete the deletable versions, oldest first, and return the refusals by key. Safe to repeat."""
     deletable = [old for old in batch if old.deletable]
     outcomes = store.delete_versions([(old.key, version) for old in deletable for version in reversed(old.versions)])
-    refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+    refused = index_refused(outcomes)
     markers = [(old.key, marker) for old in deletable if old.key not in refused for marker in old.markers]
-    return refused | {outcome.key: outcome for outcome in store.delete_versions(markers) if outcome.refused is not None}
+    return refused | index_refused(store.delete_versions(markers))
+
+
+def index_refused(outcomes: Iterable[DeleteOutcome]) -> dict[str, DeleteOutcome]:
+    """Return the refused deletes by key."""
+    return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
 
 
 def versioned_store(bucket: Bucket) -> VersionedStore | None:

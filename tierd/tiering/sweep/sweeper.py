@@ -47,6 +47,7 @@ from tierd.tiering.sweep.old_versions import (
     OldVersions,
     WalPurge,
     count_old_versions,
+    index_refused,
     iter_old_versions,
     iter_old_wal_versions,
     load_wal_purge,
@@ -129,45 +130,41 @@ class _Command:
             report(progress)
 
 
+@dataclass(eq=False)
 class Sweeper:
     """Deletes orphaned objects and abandoned multipart uploads from the bucket, and drives the full check.
 
     Runs on the event loop. Heads are read and batches deleted in parallel.
     """
 
-    def __init__(
-        self,
-        context: TiererContext,
-        check: SegmentCheck,
-        blocking_reason: Callable[[], str | None],
-        retry_refused: Callable[[], Awaitable[int]],
-    ) -> None:
-        self._context = context
-        self._check = check
-        self._blocking_reason = blocking_reason
-        self._retry_refused = retry_refused
-        self._schedule = PassSchedule(context.catalog)
-        self._scheduled: _Run | None = None
-        self._command: _Command | None = None
-        self._has_failed = False
-        """Whether a bucket error is reported, which the next progress clears."""
-        self._lock = asyncio.Lock()
-        self.on_wal_objects: Callable[[], WalPosition | None] = lambda: None
-        """Called in a thread if the bucket has WAL objects. Returns the position before which they are deletable."""
+    context: TiererContext
+    check: SegmentCheck
+    blocking_reason: Callable[[], str | None]
+    retry_refused: Callable[[], Awaitable[int]]
+    on_wal_objects: Callable[[], WalPosition | None] = lambda: None
+    """Called in a thread if the bucket has WAL objects. Returns the position before which they are deletable."""
+    _scheduled: _Run | None = None
+    _command: _Command | None = None
+    _has_failed: bool = False
+    """Whether a bucket error is reported, which the next progress clears."""
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def __post_init__(self) -> None:
+        self._schedule = PassSchedule(self.context.catalog)
 
     def plan_first_poll(self) -> int:
         """Return the delay of the first `tick` in milliseconds, so that restarts do not postpone it."""
-        return self._schedule.plan_first_poll(self._context.now_ms(), self._context.options.sweep_poll_ms)
+        return self._schedule.plan_first_poll(self.context.now_ms(), self.context.options.sweep_poll_ms)
 
     async def tick(self) -> None:
         """Advance the scheduled pass, or begin one if it is due. Restarts affect neither its time nor its position."""
-        context = self._context
+        context = self.context
         if not context.held or self._lock.locked():
             return
         async with self._lock:
             options = context.options
             self._schedule.record_poll(context.now_ms())
-            interval_ms = options.remote.sweep_interval_ms if self._blocking_reason() is None else 0
+            interval_ms = options.remote.sweep_interval_ms if self.blocking_reason() is None else 0
             if (run := self._find_scheduled(interval_ms)) is None or not await context.ownership.verify():
                 return
             run.position.is_sweep &= bool(interval_ms)
@@ -183,13 +180,13 @@ class Sweeper:
 
     def _find_scheduled(self, interval_ms: int) -> _Run | None:
         if self._scheduled is None:
-            now_ms, poll_ms = self._context.now_ms(), self._context.options.sweep_poll_ms
+            now_ms, poll_ms = self.context.now_ms(), self.context.options.sweep_poll_ms
             position = self._schedule.load() or self._schedule.begin_if_due(now_ms, interval_ms, poll_ms)
             self._scheduled = None if position is None else _Run(position=position)
         return self._scheduled
 
     async def _advance_scheduled(self, run: _Run, interval_ms: int) -> None:
-        context, position = self._context, run.position
+        context, position = self.context, run.position
         total_keys = await asyncio.to_thread(self._estimate_keys, list(context.views))
         elapsed_ms = context.now_ms() - position.started_ms
         due_keys = find_due_keys(total_keys, elapsed_ms, interval_ms, context.options.sweep_poll_ms)
@@ -219,9 +216,9 @@ class Sweeper:
         *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments. A call
         shares the success of an equal one in progress, whose client may have been interrupted.
         """
-        if not await self._context.ownership.verify():
+        if not await self.context.ownership.verify():
             return self._not_owned(SweepTally().result())
-        if (reason := self._blocking_reason()) is not None:
+        if (reason := self.blocking_reason()) is not None:
             return SweepResult(outcome=CommandOutcome.FAILED, detail=reason)
         command = _Command(dry=dry, purge=purge, retry=retry, reports=[report])
         if shared := self._command if self._command == command else None:
@@ -229,7 +226,7 @@ class Sweeper:
         async with self._lock:
             if shared and shared.result and shared.result.outcome is CommandOutcome.DONE:
                 return shared.result
-            now_ms = self._context.now_ms()
+            now_ms = self.context.now_ms()
             position = ArchivePass(started_ms=now_ms, is_sweep=True) if dry else self._schedule.begin_requested(now_ms)
             self._command = command
             try:
@@ -240,10 +237,10 @@ class Sweeper:
                 self._command = None
 
     async def _run(self, run: _Run, report: ProgressCallback, *, retry: bool) -> SweepResult:
-        context = self._context
+        context = self.context
         try:
             await context.pages.load_all()
-            refused = await self._retry_refused() if retry else 0
+            refused = await self.retry_refused() if retry else 0
             total = await asyncio.to_thread(self._estimate_keys, list(context.views)) // _SEGMENT_KEYS
 
             def save_and_report() -> None:
@@ -272,12 +269,12 @@ class Sweeper:
 
     async def _advance(self, run: _Run, max_keys: float, on_step: Callable[[], None]) -> bool:
         """Continue the pass until it has listed *max_keys* in all. Return whether it is complete."""
-        position, views = run.position, dict(self._context.views)
+        position, views = run.position, dict(self.context.views)
         if position.is_sweep and not position.is_listed:
             await self._sweep_listing(run, views, max_keys, on_step)
             if not position.is_listed:
                 return False
-        while not run.dry and (segments := await self._check.check_unlisted(position.checked_to)) is not None:
+        while not run.dry and (segments := await self.check.check_unlisted(position.checked_to)) is not None:
             position.keys += _SEGMENT_KEYS * segments
             on_step()
             if position.keys >= max_keys:
@@ -287,16 +284,16 @@ class Sweeper:
         return True
 
     async def _sweep_listing(self, run: _Run, views: Views, max_keys: float, on_step: Callable[[], None]) -> None:
-        position, keys = run.position, self._context.bucket.keys
+        position, keys = run.position, self.context.bucket.keys
         if position.after is None:
             await self._remove(await self._in_background(partial(self._find_abandoned_uploads, views)), run)
         after = None if position.after is None else keys.prefix + position.after
-        windows = iter_windows(self._context.bucket.store, keys, after)
+        windows = iter_windows(self.context.bucket.store, keys, after)
         while not position.is_listed and position.keys < max_keys:
             window = await self._in_background(partial(next, windows))
             await self._remove(await self._in_background(partial(self._classify_window, window, views)), run)
             if not run.dry:
-                await self._check.check_listed(window, position.checked_to)
+                await self.check.check_listed(window, position.checked_to)
             position.keys += window.key_count
             position.is_listed = window.resume_after is None
             position.after = window.resume_after and window.resume_after.removeprefix(keys.prefix)
@@ -309,14 +306,14 @@ class Sweeper:
 
     async def _sweep_versions(self, views: Views, tally: SweepTally, *, dry: bool, purge: bool) -> None:
         """Count the noncurrent versions. Delete those of the WAL or, with *purge*, all that tierd has superseded."""
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         store = await self._in_background(partial(versioned_store, bucket))
-        if (wal := load_wal_purge(self._context.catalog)) is not None:
+        if (wal := load_wal_purge(self.context.catalog)) is not None:
             wal = replace(wal, obstacle=None, kept_bytes=None)
             if store is not None and not purge:
                 wal = await self._purge_wal_versions(store, wal, tally, dry=dry)
             if not dry:
-                store_wal_purge(self._context.catalog, wal)
+                store_wal_purge(self.context.catalog, wal)
         if store is None:
             return
         try:
@@ -338,13 +335,13 @@ class Sweeper:
                 tally.skip_versions(f"cannot list old versions: {cause}", was_purge=False)
 
     async def _purge_versions(self, store: VersionedStore, views: Views, tally: SweepTally, *, dry: bool) -> None:
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         reader = as_version_reader(bucket.store)
         assert reader is not None
         tally.add_versions(0, 0)
         record = await self._in_background(partial(update_purge_record, bucket, reader, self._guard(), dry=dry))
         tally.damage = record.damage
-        load_partitions = partial(describe_partitions, self._context, views=views, read_heads=False)
+        load_partitions = partial(describe_partitions, self.context, views=views, read_heads=False)
         listed = iter_old_versions(reader, bucket.keys, load_partitions, record, self._is_ours)
         rounds = split_by_size(listed, _count_versions, _ROUND_KEYS)
         while (found := await self._in_background(partial(next, rounds, None))) is not None:
@@ -358,7 +355,7 @@ class Sweeper:
         self, store: VersionedStore, wal: WalPurge, tally: SweepTally, *, dry: bool
     ) -> WalPurge:
         """Return *wal* with the outcome. This purge runs by default, so a refusal is a note and not a failure."""
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         reader = as_version_reader(bucket.store)
         assert reader is not None
         try:
@@ -387,7 +384,7 @@ class Sweeper:
             deletable = [] if refusal else [old for old in batch if old.deletable]
             rows = [_purged_row(old, None) for old in deletable]
             if deletable and not dry:
-                await require_ownership(self._context)
+                await require_ownership(self.context)
                 rows = await self._in_background(partial(_purge, store, deletable))
             refusal = refusal or next(
                 (f"the bucket refuses the delete: {row.refused}" for row in rows if row.refused), None
@@ -401,7 +398,7 @@ class Sweeper:
         self, batches: Iterable[list[Item]], delete: Callable[[list[Item]], list[SweptRow]], tally: SweepTally
     ) -> None:
         """Run *delete* for all *batches* in parallel, each after an ownership check. Raises ClaimLost if that fails."""
-        context = self._context
+        context = self.context
 
         async def run(batch: list[Item]) -> None:
             if not await context.ownership.verify():
@@ -411,11 +408,11 @@ class Sweeper:
         await context.bucket.transfers.for_each(batches, run)
 
     async def _in_background[Item](self, work: Callable[[], Item]) -> Item:
-        return await self._context.blocking(work, Priority.BACKGROUND)
+        return await self.context.blocking(work, Priority.BACKGROUND)
 
     def _record_failure(self, error: BaseException) -> None:
         self._has_failed = True
-        self._context.failures.failed(Operation.SWEEP, error)
+        self.context.failures.failed(Operation.SWEEP, error)
 
     def _finish(self, run: _Run) -> None:
         self._scheduled = None
@@ -424,7 +421,7 @@ class Sweeper:
         self._schedule.finish(run.position)
 
     def _record_sweep(self, run: _Run) -> None:
-        context, tally, result = self._context, run.tally, run.tally.result()
+        context, tally, result = self.context, run.tally, run.tally.result()
         self._has_failed = False
         if tally.purge_error is None:
             context.failures.succeeded(Operation.SWEEP)
@@ -442,34 +439,34 @@ class Sweeper:
             log.info("sweep completed", extra=fields)
 
     def _not_owned(self, result: SweepResult) -> SweepResult:
-        outcome = CommandOutcome.LOST if self._context.claim.state is ClaimState.LOST else CommandOutcome.UNAVAILABLE
-        return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
+        outcome = CommandOutcome.LOST if self.context.claim.state is ClaimState.LOST else CommandOutcome.UNAVAILABLE
+        return replace(result, outcome=outcome, detail=self.context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------
     def _estimate_keys(self, parts: Iterable[PartitionId]) -> int:
         """The last pass has also counted the objects that the catalog does not know, such as those of other nodes."""
-        segments = sum(map(self._context.catalog.count_segments, parts))
+        segments = sum(map(self.context.catalog.count_segments, parts))
         return max(_SEGMENT_KEYS * segments, self._schedule.last_key_count)
 
     def _find_abandoned_uploads(self, views: Views) -> list[Leftover]:
-        bucket = self._context.bucket
+        bucket = self.context.bucket
         uploads = [upload for upload in bucket.store.list_uploads(bucket.keys.prefix) if self._is_ours(upload.key)]
-        known = describe_partitions(self._context, (upload.key for upload in uploads), views, read_heads=False)
+        known = describe_partitions(self.context, (upload.key for upload in uploads), views, read_heads=False)
         return find_abandoned_uploads(bucket.keys, uploads, known, self._guard())
 
     def _classify_window(self, window: ListingWindow, views: Views) -> list[Leftover]:
         unknown = filter(None, map(self._select_unknown, window.folders))
-        with self._context.bucket.transfers.group() as group:
+        with self.context.bucket.transfers.group() as group:
             return list(chain.from_iterable(group.imap(partial(self._classify, views=views), unknown)))
 
     def _select_unknown(self, folder: ListedFolder) -> list[ObjectInfo]:
         """Return the objects that may be leftovers."""
         if folder.part is not None and not self._manages(folder.part):
             return [info for info in folder.objects if not is_segment_name(info.key.rpartition("/")[2])]
-        return [info for info in without_known_segments(self._context, folder) if self._is_ours(info.key)]
+        return [info for info in without_known_segments(self.context, folder) if self._is_ours(info.key)]
 
     def _classify(self, folder: Sequence[ObjectInfo], views: Views) -> list[Leftover]:
-        context, keys = self._context, self._context.bucket.keys
+        context, keys = self.context, self.context.bucket.keys
         partitions = describe_partitions(context, (info.key for info in folder), views, read_heads=True)
         if isinstance(name := keys.parse(folder[0].key), IndexKey):
             part = PartitionId(name.topic_id, name.partition)
@@ -482,7 +479,7 @@ class Sweeper:
 
     def _is_ours(self, key: str) -> bool:
         """Return False for the objects of partitions that this sweep does not manage, except for their key index."""
-        match self._context.bucket.keys.parse(key):
+        match self.context.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
                 return self._manages(PartitionId(topic_id, partition))
             case HeadKey() | PageKey() as name:
@@ -491,22 +488,23 @@ class Sweeper:
 
     def _manages(self, part: PartitionId) -> bool:
         """Return False if another tierd owns the partition, or if the catalog does not have all its segments yet."""
-        return self._context.ownership.owns(part) and self._context.catalog.is_loaded(part)
+        return self.context.ownership.owns(part) and self.context.catalog.is_loaded(part)
 
     def _guard(self) -> AgeGuard:
-        return AgeGuard(self._context.now_ms(), self._context.options.age_guard_ms)
+        return AgeGuard(self.context.now_ms(), self.context.options.age_guard_ms)
 
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
         """Delete the manifests first, in a separate request, so that no reader finds a manifest without its data."""
-        store = self._context.bucket.store
+        store = self.context.bucket.store
         uploads = [(leftover.keys[0], leftover.upload_id) for leftover in batch if leftover.upload_id is not None]
-        with self._context.bucket.transfers.group() as group:
+        with self.context.bucket.transfers.group() as group:
             list(group.imap_unordered(lambda upload: store.abort_upload(*upload), uploads))
         objects = [leftover for leftover in batch if leftover.upload_id is None]
-        manifests = store.delete([leftover.keys[0] for leftover in objects if _is_manifest(leftover.keys[0])])
-        refused = _refused(manifests)
+        manifests = [leftover.keys[0] for leftover in objects if _is_manifest(leftover.keys[0])]
+        refused = index_refused(store.delete(manifests))
         ready = [leftover for leftover in objects if leftover.keys[0] not in refused]
-        refused |= _refused(store.delete([key for leftover in ready for key in leftover.keys if not _is_manifest(key)]))
+        data_keys = [key for leftover in ready for key in leftover.keys if not _is_manifest(key)]
+        refused |= index_refused(store.delete(data_keys))
         return [
             _swept_row(leftover, next((refused[key] for key in leftover.keys if key in refused), None))
             for leftover in batch
@@ -528,10 +526,6 @@ def _count_versions(old: OldVersions) -> int:
 
 def _is_manifest(key: str) -> bool:
     return key.endswith(ObjectKind.MANIFEST)
-
-
-def _refused(outcomes: Iterable[DeleteOutcome]) -> dict[str, DeleteOutcome]:
-    return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
 
 
 def _swept_row(leftover: Leftover, refused: DeleteOutcome | None) -> SweptRow:

@@ -131,9 +131,7 @@ CREDENTIAL_VARIABLES: Final = frozenset(
 class AccountUrl:
     """The URL of a storage account's blob service, without a trailing slash."""
 
-    @property
-    def allowed(self) -> str:
-        return "https://ACCOUNT.blob.core.windows.net"
+    allowed = "https://ACCOUNT.blob.core.windows.net"
 
     def read(self, raw: object) -> str:
         url = parse_http_url(str(raw))

@@ -325,9 +325,7 @@ def _expand_replacement(into: str, match: re.Match[str]) -> str:
 class Principals:
     """The type of a list of principals, written as `User:alice;User:bob` or as a TOML list."""
 
-    @property
-    def allowed(self) -> str:
-        return "list of TYPE:NAME, separated by semicolons"
+    allowed = "list of TYPE:NAME, separated by semicolons"
 
     def read(self, raw: object) -> tuple[Principal, ...]:
         return tuple(map(Principal.parse, parse_list(raw, separator=";")))

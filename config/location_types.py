@@ -98,9 +98,7 @@ class Address:
     """Whether it is an HTTP address instead, which may start with `http://`."""
     default_port: int | None = None
 
-    @property
-    def allowed(self) -> str:
-        return "HOST:PORT"
+    allowed = "HOST:PORT"
 
     def read(self, raw: object) -> HostPort:
         if isinstance(raw, HostPort):
@@ -124,9 +122,7 @@ class Addresses:
 
     default_port: int | None = None
 
-    @property
-    def allowed(self) -> str:
-        return "list of HOST:PORT"
+    allowed = "list of HOST:PORT"
 
     def read(self, raw: object) -> tuple[HostPort, ...]:
         items = raw if isinstance(raw, list | tuple) else parse_list(raw, patterns=True)  # `[::1]` is not an array
@@ -140,9 +136,7 @@ class Addresses:
 class FilePath:
     """The path of a file or directory. `load` makes it absolute with `resolve`."""
 
-    @property
-    def allowed(self) -> str:
-        return "path"
+    allowed = "path"
 
     def resolve(self, raw: object, base: Path) -> object:
         """Make a path absolute. An invalid value is returned unchanged, for `read` to reject."""
@@ -195,9 +189,7 @@ class FilePaths:
 class BucketUrl:
     """The type of a setting that names a bucket: `s3://bucket/prefix`, `az://container/prefix` or `file:DIR`."""
 
-    @property
-    def allowed(self) -> str:
-        return "s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:DIR"
+    allowed = "s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:DIR"
 
     def resolve(self, raw: object, base: Path) -> object:
         return absolute_bucket(raw, base) if isinstance(raw, str) else raw
@@ -215,9 +207,7 @@ class BucketUrl:
 class EndpointUrl:
     """The URL of an S3 server. An invalid one is kept for `check_endpoint`, because only an S3 bucket needs it."""
 
-    @property
-    def allowed(self) -> str:
-        return "http or https URL"
+    allowed = "http or https URL"
 
     def read(self, raw: object) -> str:
         with suppress(ValueError):
@@ -232,9 +222,7 @@ class EndpointUrl:
 class ProxyUrl:
     """The URL of a proxy, or `none`. `find_s3_conflicts` validates it, so that a password in it is never shown."""
 
-    @property
-    def allowed(self) -> str:
-        return "http or https URL, or none"
+    allowed = "http or https URL, or none"
 
     def read(self, raw: object) -> str:
         text = trim(str(raw))
@@ -248,9 +236,7 @@ class ProxyUrl:
 class Secret:
     """A string that is never displayed, and that cannot be given with --set."""
 
-    @property
-    def allowed(self) -> str:
-        return "secret; not with --set"
+    allowed = "secret; not with --set"
 
     def read(self, raw: object) -> SecretStr:
         if isinstance(raw, SecretStr):

@@ -184,9 +184,7 @@ def _minute_of_day(hours: str, minutes: str | None, half: str | None) -> int:
 class Window:
     """The type of a daily window. The value is its text as `HH:MM-HH:MM`; `none` means never."""
 
-    @property
-    def allowed(self) -> str:
-        return "HH:MM-HH:MM in UTC, or none"
+    allowed = "HH:MM-HH:MM in UTC, or none"
 
     def read(self, raw: object) -> str | None:
         if raw is not None and normalize(str(raw)).lower() in OFF_WORDS:

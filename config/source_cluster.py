@@ -42,9 +42,7 @@ def is_confidential(name: str) -> bool:
 class Properties:
     """The type of a table of free-form properties, which tierd passes to librdkafka."""
 
-    @property
-    def allowed(self) -> str:
-        return "table"
+    allowed = "table"
 
     def read(self, raw: object) -> ClientProperties:
         if isinstance(raw, ClientProperties):
@@ -64,9 +62,7 @@ class Properties:
 class Patterns:
     """The type of a list of topic name patterns with `*` and `?`, written with commas or as a TOML list."""
 
-    @property
-    def allowed(self) -> str:
-        return "list of patterns such as orders-*"
+    allowed = "list of patterns such as orders-*"
 
     def read(self, raw: object) -> tuple[str, ...]:
         return tuple(parse_list(raw, patterns=True))

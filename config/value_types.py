@@ -163,9 +163,7 @@ class Number:
 class Ratio:
     """A fraction in [0, 1]."""
 
-    @property
-    def allowed(self) -> str:
-        return "number, 0 to 1"
+    allowed = "number, 0 to 1"
 
     def read(self, raw: object) -> Value:
         if isinstance(raw, bool) or not isinstance(raw, int | float | str):
@@ -195,9 +193,7 @@ class Ratio:
 class Price:
     """A non-negative amount of money in any currency."""
 
-    @property
-    def allowed(self) -> str:
-        return "number, 0 or more"
+    allowed = "number, 0 or more"
 
     def read(self, raw: object) -> float:
         if isinstance(raw, bool) or not isinstance(raw, int | float | str):
@@ -214,9 +210,7 @@ class Price:
 
 @dataclass(frozen=True, slots=True)
 class Boolean:
-    @property
-    def allowed(self) -> str:
-        return "true or false"
+    allowed = "true or false"
 
     def read(self, raw: object) -> Value:
         with suppress(ValueError):  # `read_kafka` reports it in Kafka's words
@@ -290,9 +284,7 @@ class ChoiceSet:
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    @property
-    def allowed(self) -> str:
-        return "text"
+    allowed = "text"
 
     def read(self, raw: object) -> Value:
         if not isinstance(raw, str):
@@ -312,9 +304,7 @@ class Text:
 class TextList(Text):
     """A list of names, kept as one string with commas."""
 
-    @property
-    def allowed(self) -> str:
-        return "list"
+    allowed = "list"
 
     def read(self, raw: object) -> Value:
         if isinstance(raw, str) and not is_array(raw.strip()):

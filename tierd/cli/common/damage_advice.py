@@ -47,8 +47,12 @@ def may_be_damage(error: BaseException | None) -> bool:
     )
 
 
+def _has_readable_versions(url: str) -> bool:
+    return describe_backend(url).has_readable_versions
+
+
 def _advise(settings: Settings, *, has_produced: bool, is_certain: bool) -> list[str]:
     url = settings.remote.url
-    if url is None or not describe_backend(url).has_readable_versions:
+    if url is None or not _has_readable_versions(url):
         return []
     return list(describe_old_versions(settings, url, has_produced=has_produced, is_certain=is_certain))

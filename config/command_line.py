@@ -32,7 +32,7 @@ class CommandLineOptions:
     sets: tuple[str, ...] = ()
     """The KEY=VALUE argument of each --set."""
     environment: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
-    """The TIERD_* variables to read settings from. `default_location.with_environment` fills it."""
+    """The TIERD_* variables to read settings from. `with_environment` fills it."""
     is_default_config: bool = False
     """Whether `config` is TIERD_CONFIG or /etc/tierd/tierd.toml, because no location was given."""
     is_standalone: bool = False

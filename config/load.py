@@ -2,7 +2,7 @@
 
 The precedence, from highest to lowest, is a dedicated option such as --listen, then --set, the file, the environment,
 and the built-in default. Relative paths in the file are resolved against its directory, and all others against the
-current directory. The process environment and /etc are read only through `default_location.with_environment`.
+current directory. The process environment and /etc are read only through `command_line.with_environment`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -92,7 +92,7 @@ def _explain_invalid_address(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A Kafka address, which may start with a protocol or listener name. `spelling_checks` checks that name."""
+    """A Kafka address, which may start with a protocol or listener name. `warnings.py` checks that name."""
 
     http: bool = False
     """Whether it is an HTTP address instead, which may start with `http://`."""

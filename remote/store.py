@@ -3,7 +3,7 @@
 Calls block and are thread-safe. Keys include the prefix (see `object_keys.Keys`). After the backend's own bounded
 retries, any call may raise RemoteUnavailable or a subclass (Throttled, AccessRefused, BucketMissing,
 TransferCorrupted). RequestRefused is final. `get` and `get_with_info` raise LimitExceeded, without reading the
-body, for a metadata object beyond its limit (see `object_limits`).
+body, for a metadata object beyond its limit (see `size_limit_bytes`).
 """
 
 import os

@@ -264,7 +264,7 @@ def _parse_share_row(row: list[Any]) -> GroupOffset:
 
 
 # --- The committed offsets of a Kafka cluster's consumer groups, as `tierd watch` and `tierd import` upload them.
-# They have the format of the backups in `group_offset_files`, but are a separate series (LAYOUT.md, "Kafka snapshots").
+# They have the format of the group files above, but are a separate series (LAYOUT.md, "Kafka snapshots").
 class LogPosition(NamedTuple):
     """How far a copy of a `__consumer_offsets` partition reaches. The newer of two copies compares greater."""
 

@@ -320,7 +320,7 @@ class _Loader:
     def _repair_unmarked_gaps(
         self, segments: SegmentList, producers: ProducerStateManager, epochs: LeaderEpochCache
     ) -> None:
-        """Write the markers that an earlier release's restore has left out. `lost_markers` handles recorded gaps."""
+        """Write the markers that an earlier release's restore has left out, except those of recorded gaps."""
         for segment, stop in reversed(list(segments.ranges())):
             start = find_unmarked_gap(self._directory, segment.base) if segment.has_txn_index else None
             if start is None or self._gaps.load().holds((start, start + 1)):

@@ -78,7 +78,7 @@ class Segment:
         self.largest: tuple[int, int] | None = None
         """The cached result of `largest_timestamp` for a closed segment."""
         self.hidden_ms: int | None = None
-        """Largest timestamp in batches whose header lacks it (`hidden_timestamps`); -1 if none, None if unknown."""
+        """Largest timestamp in batches whose header lacks it (`timestamps.py`); -1 if none, None if unknown."""
         self.hints: dict[int, int] = {}
         """Maps offsets where reads ended to batch positions, because most reads continue from there."""
         self.view: SegmentView | None = None

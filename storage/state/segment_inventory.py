@@ -95,7 +95,7 @@ def write_inventory(disk: Disk, directory: Path, ranges: Iterable[tuple[Segment,
 
 # --- An inventory, in the state directory, of which segments have a `.txnindex` and of its checksum.
 # A segment without aborts has no such file, so the partition directory cannot reveal that one is missing, truncated or
-# altered. Startup detects this with the inventory, and the index is rebuilt on first use (`txn_index_rebuild`).
+# altered. Startup detects this with the inventory, and the index is rebuilt on first use (`segment_recovery.py`).
 @dataclass(frozen=True, slots=True)
 class TxnIndexChecksum:
     """The size and CRC of a segment's `.txnindex`.

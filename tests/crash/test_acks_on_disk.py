@@ -18,7 +18,7 @@ from kit.builders.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.seeds import seeds
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.maintenance import group_commit
 from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.partitions.partition import Partition

@@ -9,7 +9,7 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.api.topics import DeleteRecords
 from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.common.tasks import PeriodicBackup
 from tierd.broker.fetch.handler import FetchHandler

@@ -13,7 +13,8 @@ from typing import Any, Final
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.broker.common.error_codes import Counters, error_code_for, produce_error_row
+from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import error_code_for, produce_error_row
 from tierd.broker.common.ports import BatchValidator
 from tierd.broker.maintenance.group_commit import GroupCommitter, find_commit_error
 from tierd.broker.network.connection import CloseQuietly, Connection, HandlerResult

@@ -1,6 +1,6 @@
 """Chooses the version of a request, and encodes and decodes messages. It does no I/O.
 
-kio defines the messages, and only the versions in use are imported. `schema_decoder` reads the responses, because kio's
+kio defines the messages, and only the versions in use are imported. `generic_codec` reads the responses, because kio's
 own decoder trusts the array lengths of a frame and refuses unknown error codes.
 """
 

@@ -29,7 +29,7 @@ from tierd.protocol.primitives import (
     response_header,
 )
 
-# --- The codec for every API except Produce and Fetch. It uses kio's message classes and encoder, and `schema_decoder`.
+# --- The codec for every API except Produce and Fetch. It uses kio's message classes and encoder, and its own decoder.
 # `make_response` lets a handler answer all versions with one call, by omitting the fields that a version lacks.
 _NO_TIME = datetime.timedelta(0)
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)

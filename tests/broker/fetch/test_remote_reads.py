@@ -10,7 +10,7 @@ from kit.fakes.clock import FakeClock
 from tierd.base import fd_limits
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
 from tierd.broker.partitions.partition import CorruptReads
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice

@@ -22,7 +22,7 @@ from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.files import Disk
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.maintenance.group_commit import LogFlusher
 from tierd.broker.maintenance.log_cleaner import LogCleaner
 from tierd.broker.partitions.partition import Partition

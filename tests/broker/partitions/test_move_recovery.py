@@ -22,7 +22,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from tierd.base.errors import DiskFull
 from tierd.base.files import Disk
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
 from tierd.broker.partitions.data_dirs import unusable_data_dir

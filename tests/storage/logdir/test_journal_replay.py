@@ -17,7 +17,7 @@ from kit.fakes.power_cut_disk import PowerCutDisk, PowerCutFile
 from kit.harnesses import compaction
 from tierd.base.errors import DiskFull, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry

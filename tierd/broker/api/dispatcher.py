@@ -12,7 +12,7 @@ from typing import Any, Final
 from kio.static.protocol import RequestPayload
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import Handler
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.network.connection import Connection, HandlerResult

@@ -1,7 +1,4 @@
-"""Maps storage exceptions to Kafka error codes, and counts the broker's requests and errors."""
-
-from collections import Counter
-from dataclasses import dataclass, field
+"""Maps storage exceptions to Kafka error codes (see "Append" in storage/ENGINE.md)."""
 
 from tierd.base.errors import CorruptFile, DiskFull, TierdError, WorkerGone
 from tierd.protocol.codes import ErrorCode
@@ -23,7 +20,6 @@ from tierd.storage.errors import (
     TransactionRefused,
 )
 
-# --- Maps storage exceptions to Kafka error codes (see "Append" in storage/ENGINE.md).
 _CODES: dict[type[Exception], ErrorCode] = {
     CorruptBatch: ErrorCode.CORRUPT_MESSAGE,
     BatchTooLarge: ErrorCode.MESSAGE_TOO_LARGE,
@@ -74,40 +70,3 @@ def _summary(errors: list[RecordError]) -> str:
         f"One or more records have been rejected due to {len(errors)} record errors in total, and only showing "
         f"the first three errors at most: [{shown}]"
     )
-
-
-# --- Broker counters since startup, read by the metrics and by status.
-@dataclass(slots=True)
-class Counters:
-    """Monotonically increasing counters. Event loop thread only."""
-
-    requests: Counter[int] = field(default_factory=Counter)
-    """By API key."""
-    bad_requests: int = 0
-    handshakes_failed: int = 0
-    """TLS handshakes."""
-    authentications_failed: int = 0
-    """SASL authentications."""
-    sessions_expired: int = 0
-    """Connections closed because the client did not re-authenticate in time."""
-    denied: int = 0
-    """Operations denied by ACLs."""
-    throttled: int = 0
-    """Requests that were throttled."""
-    throttled_ms: int = 0
-    """Total throttle time."""
-    produced_bytes: int = 0
-    fetched_bytes: int = 0
-    """From local and remote storage."""
-    fetched_remote_bytes: int = 0
-    remote_reads_failed: int = 0
-    cleanings: int = 0
-    cleanings_failed: int = 0
-    cleaned_bytes: int = 0
-    """Size of the compacted segments before compaction."""
-    kept_bytes: int = 0
-    """Their size after compaction."""
-    commits: int = 0
-    """Flushes that requests waited for."""
-    committed_requests: int = 0
-    """Appends that those flushes completed."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.base.session import Session
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.fetch.partition_reader import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
 from tierd.broker.fetch.remote_reads import QUICK_READ_MS, Key, LargeFetchLimiter, RemoteRead, RemoteReadManager
 from tierd.broker.fetch.session import FetchContext, FetchSession, FetchSessionCache

@@ -18,7 +18,7 @@ from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.text import ShellCommand
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.partitions.partition import FrozenRead, Partition, UnansweredReads
 from tierd.storage.view import LogSlice

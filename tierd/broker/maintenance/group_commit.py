@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from tierd.base.errors import DiskFull
 from tierd.base.futures import consume_exception
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks, iter_slices, iter_yielding
 from tierd.broker.partitions.partition import Partition

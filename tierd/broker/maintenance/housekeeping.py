@@ -16,7 +16,7 @@ from tierd.base.clock_guard import ClockGuard, ClockVerdict
 from tierd.base.deadlines import Deadlines
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding, wait_for_event
 from tierd.broker.maintenance.group_commit import GroupCommitter, LogFlusher

@@ -14,7 +14,7 @@ from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier, Worker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.group_commit import LogFlusher

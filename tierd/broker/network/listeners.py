@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.broker.common.audit_log import Auditor, LogRateLimiter
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.network.acceptor import ListenerSecurity
 from tierd.broker.network.sasl.authenticator import SaslListenerConfig, load_token_validator
 from tierd.broker.network.sasl.scram import CredentialStore

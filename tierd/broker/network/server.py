@@ -13,7 +13,7 @@ from tierd.base import fd_limits
 from tierd.base.clock import Clock
 from tierd.base.session import Principal, Session
 from tierd.broker.common.audit_log import Auditor
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.network.acceptor import PLAIN, Acceptor, ListenerSecurity
 from tierd.broker.network.connection import Connection, FrameHandler, Sock
 from tierd.broker.network.receiver import RequestMemoryPool

@@ -16,7 +16,7 @@ from typing import Any, Final
 from kio.index import load_response_schema
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.network.connection import Connection, FrameHandler, HandlerResult
 from tierd.broker.network.sender import Reply
 from tierd.broker.partitions.disk_throttle import DiskThrottle

@@ -28,7 +28,7 @@ class RemoteSegment:
     """The size of the local file. An empty segment has no objects."""
     indexes_bytes: int
     log_etag: str | None
-    """A hint (see `etag_check`). If it is None, the content is checked before the first read."""
+    """A hint (see `ConditionalReads`). If it is None, the content is checked before the first read."""
     indexes_etag: str | None
     log_crc: int | None
     """The CRC-32C of the whole object, if it was recorded."""

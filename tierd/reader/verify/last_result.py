@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 # --- The failed verification of a bucket that `tierd status` reports until a later one that covers it succeeds.
-# `tierd verify` and the scheduled verification share it through a file next to that of `last_success`.
+# `tierd verify` and the scheduled verification share it through a file next to that of the last success.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerifyFailure:
     failed_ms: int

@@ -1,7 +1,4 @@
-"""`tierd plan`: estimates the bucket requests, storage and cost of an archive before anything is uploaded. No I/O.
-
-`request_forecast` counts the requests other than those that store segments.
-"""
+"""`tierd plan`: estimates the bucket requests, storage and cost of an archive before anything is uploaded. No I/O."""
 
 import math
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Reads what `resume_policy` needs from the bucket, and describes its choice. Blocking."""
+"""Finds the offsets at which Kafka's groups continue after a recovery, and describes that choice. Blocking."""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

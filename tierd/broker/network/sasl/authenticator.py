@@ -16,7 +16,7 @@ from tierd.base.errors import TierdError
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import USER, Principal
 from tierd.broker.common.audit_log import Auditor, LogRateLimiter
-from tierd.broker.common.error_codes import Counters
+from tierd.broker.common.counters import Counters
 from tierd.broker.network.connection import CloseQuietly, Connection, FrameHandler, HandlerResult
 from tierd.broker.network.sasl.scram import (
     AuthenticationFailed,

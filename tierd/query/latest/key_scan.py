@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
-from itertools import chain, groupby, islice, repeat
+from itertools import batched, chain, groupby, islice, repeat
 from operator import attrgetter, itemgetter
 from typing import IO, NamedTuple, cast
 
@@ -167,7 +167,10 @@ class MovedKeys:
 
         def list_state() -> Iterator[tuple[int, int]]:
             for _, rows in groupby(self._db.execute("SELECT * FROM last ORDER BY key"), itemgetter(0)):
-                candidates = _select_latest(map(_LastRecord._make, rows))
+                records = list(map(_LastRecord._make, rows))
+                latest_ms = max(row.timestamp_ms for row in records)
+                # A record without a timestamp may always be the latest.
+                candidates = [row for row in records if row.timestamp_ms == latest_ms or row.timestamp_ms < 0]
                 kept = [(row.partition, row.offset) for row in candidates if not row.is_deleted]
                 if kept and len(candidates) > 1:
                     ambiguous.update(row.partition for row in candidates)
@@ -195,13 +198,6 @@ def open_moved_keys() -> Iterator[MovedKeys]:
             yield MovedKeys(db)
     except sqlite3.OperationalError as error:
         raise OSError(errno.EIO, str(error)) from error
-
-
-def _select_latest(rows: Iterable[_LastRecord]) -> list[_LastRecord]:
-    """Return those of a key's last records that may be the latest. One without a timestamp always may."""
-    found = list(rows)
-    latest_ms = max(row.timestamp_ms for row in found)
-    return [row for row in found if row.timestamp_ms == latest_ms or row.timestamp_ms < 0]
 
 
 # --- Finds the last offset of each key in bounded memory. Blocking.
@@ -249,7 +245,8 @@ class KeyTable:
         self._spill()
         for file in self._spilled.files:
             self._reduce(file, on_keys)
-        return _split(heapq.merge(*(chain.from_iterable(_read_offsets(file)) for file in self._spilled.files)))
+        merged = heapq.merge(*(chain.from_iterable(_read_offsets(file)) for file in self._spilled.files))
+        return (array("q", chunk) for chunk in batched(merged, _CHUNK_OFFSETS, strict=False))
 
     def close(self) -> None:
         self._spilled.close()
@@ -280,8 +277,3 @@ def _read_offsets(file: IO[bytes]) -> Iterator[array[int]]:
     file.seek(0)
     while data := file.read(8 * _CHUNK_OFFSETS):
         yield array("q", data)
-
-
-def _split(offsets: Iterator[int]) -> Iterator[array[int]]:
-    while chunk := array("q", islice(offsets, _CHUNK_OFFSETS)):
-        yield chunk

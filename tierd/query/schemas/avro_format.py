@@ -138,9 +138,8 @@ class AvroFormat:
         self._convert_raw = schema["convert"] if isinstance(schema, dict) and schema["type"] == "bytes" else None
         # fastavro parses any schema but a record again for each read.
         wrapper = {"type": "record", "name": _WRAPPER, "fields": [{"name": "value", "type": schema}]}
-        parsed_wrapper = _parse_schema(wrapper, named)
-        parsed = parsed_wrapper["fields"][0]["type"]
-        self._schema = parsed_wrapper
+        self._schema = _parse_schema(wrapper, named)
+        parsed = self._schema["fields"][0]["type"]
         self._checker = AvroChecker(parsed, named)
         self._is_union = isinstance(parsed, list)
         self._type_names = [_name_type(branch) for branch in (parsed if self._is_union else [parsed])]

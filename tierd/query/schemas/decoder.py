@@ -8,7 +8,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from tierd.base.text import counted
-from tierd.query.records.events import FIELDS, Caveat, Caveats, Decoded, Field, Undecodable
+from tierd.query.records.events import FIELDS, Caveat, Decoded, Field, Undecodable
 from tierd.query.schemas.embedded_schemas import EmbeddedSchemas, inflate_zlib
 from tierd.query.schemas.framing import FileFormat, Frame, Framing, list_frames, read_key
 from tierd.query.schemas.json_format import JsonFormat
@@ -28,6 +28,26 @@ from tierd.storage.format.record_columns import Headers, RecordColumns
 _MAX_BLOCK_BYTES = 2 * MAX_JSON_BYTES
 _TOO_LARGE = Undecodable(None, "the decoded records of its batch are too large")
 
+_MAX_REPORTS_PER_SCHEMA = 3
+_MAX_REPORTS = 30
+_USE_FILE = "pass the schema with --key-schema or --value-schema"
+_NOTES: Mapping[Framing | Caveat, str] = {
+    Framing.NONE: "left {} without a schema undecoded",
+    Framing.GLUE: f"left {{}} undecoded: tierd cannot look up schemas in AWS Glue Schema Registry; {_USE_FILE}",
+    Framing.APICURIO_HEADER: f"left {{}} undecoded: tierd cannot look up the ids in Apicurio's headers; {_USE_FILE}",
+    Framing.SINGLE_OBJECT: f"left {{}} in Avro's single-object encoding undecoded; {_USE_FILE}",
+    Framing.CONNECT_JSON: "left {} in Kafka Connect's JSON as they are; --connect-types converts their types",
+    Caveat.AMBIGUOUS: "found several readings of {}, and took the one that most other records have",
+    Caveat.OTHER_MESSAGE: "found the message index of another type than the given one in {}",
+    Caveat.UNKNOWN_FIELDS: "left out fields that the schema does not define in {}",
+    Caveat.UNCONVERTED: "could not convert a decimal, date or time in {}, and left it as it is stored",
+    Caveat.OPAQUE_BODY: "left an Any body as base64 in {}: no imported or archived schema fits it unambiguously",
+    Caveat.SEVERAL_RECORDS: "decoded the Avro container in {} as an array, because it does not have exactly one record",
+    Caveat.OTHER_FINGERPRINT: "used the schema file for {} with the fingerprint of another schema; fields may be wrong",
+    Caveat.IGNORED_ID: "ignored the schema registry's id in {}, and used the schema file",
+}
+"""For data that is left undecoded, by its framing, and for caveats. The placeholder is for the number."""
+
 _Result = Decoded | Undecodable | None
 
 
@@ -42,19 +62,24 @@ class RecordDecoder:
         A field without an entry in *files* uses `options.source`, if there is one.
         """
         options = replace(options)  # with a set of unconverted types of its own
-        self.has_connect_types = options.connect_types
         self._unconverted = options.unconverted
-        self._report = DecodingReport(topic, report)
+        self._topic = topic
+        self._report = report
         self._embedded = EmbeddedSchemas(options)
         self._files = {field: FileDecoder(file, options, self._embedded, field) for field, file in files.items()}
         self._registries = {
-            field: RegistryDecoder(options.source, options, topic, field, self._report.print_older_record)
+            field: RegistryDecoder(options.source, options, topic, field, self._note_older_record)
             for field in FIELDS
             if options.source is not None
         }
         self._reported_fields: set[Field] = set()
         self._filtered_fields: set[Field] = set()
         """Their caveats are counted by a filter, which sees more records than the output."""
+        self._printed_failures: Counter[int | str | None] = Counter()
+        """By schema id."""
+        self._counts: Counter[tuple[Framing | Caveat, Field]] = Counter()
+        self._examples: dict[Framing | Caveat, str] = {}
+        self._has_noted_age = False
         self.failures = 0
         """The number of keys and values that could not be decoded."""
         self.undecoded = 0
@@ -86,9 +111,16 @@ class RecordDecoder:
         return results
 
     def report_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
-        if field not in self._reported_fields:
-            self.failures += 1
-            self._report.print_failure(partition, offset, field, failure)
+        """Count the failure. Print its reason only if it is among the first."""
+        if field in self._reported_fields:
+            return
+        self.failures += 1
+        printed = self._printed_failures
+        if printed[failure.schema_id] < _MAX_REPORTS_PER_SCHEMA and printed.total() < _MAX_REPORTS:
+            printed[failure.schema_id] += 1
+            where = f"{self._topic}-{partition}: offset {offset}"
+            schema = "" if failure.schema_id is None else f" with schema id {failure.schema_id}"
+            self._report("tierd", f"{where}: cannot decode the {field}{schema}: {failure.reason}")
 
     def report_caveats(self, partition: int, records: RecordColumns, field: Field, column: Sequence[_Result]) -> None:
         self._filtered_fields.add(field)
@@ -99,7 +131,12 @@ class RecordDecoder:
 
     def finish(self) -> int:
         """Print the notes, and return the number of failures."""
-        self._report.print_totals(self.failures)
+        for cause, template in _NOTES.items():
+            if amounts := [counted(count, field) for field in FIELDS if (count := self._counts[cause, field])]:
+                note = template.format(" and ".join(amounts)) + self._examples.get(cause, "")
+                self._report("note", f"{self._topic}: {note}")
+        if self.failures:
+            self._report("tierd", f"could not decode {counted(self.failures, 'key or value', 'keys or values')}")
         return self.failures
 
     def _decode_one(self, field: Field, data: bytes, headers: Headers, time_ms: int, block_bytes: int) -> _Result:
@@ -139,7 +176,7 @@ class RecordDecoder:
                 self.report_failure(partition, offset, field, result)
             elif result is None and data is not None:
                 self.undecoded += 1
-                self._report.count_undecoded(self._explain_missing_schema(field, data, headers), field)
+                self._counts[self._explain_missing_schema(field, data, headers), field] += 1
         return [result if type(result) is Decoded else None for result in results]
 
     def _count_caveats(self, partition: int, records: RecordColumns, field: Field, column: Sequence[_Result]) -> None:
@@ -147,57 +184,21 @@ class RecordDecoder:
             return
         for offset, result in zip(records.offsets, column, strict=True):
             if type(result) is Decoded and result.caveats:
-                self._report.count_caveats(partition, offset, field, result.caveats)
+                for caveat, detail in result.caveats.items():
+                    self._counts[caveat, field] += 1
+                    if detail and caveat not in self._examples:
+                        where = f"offset {offset} of {self._topic}-{partition}"
+                        self._examples[caveat] = f"; the first is {where}: {detail}"
 
     def _explain_missing_schema(self, field: Field, data: bytes, headers: Headers) -> Framing:
+        """Return the key of the note for *data*."""
         if not (frames := list_frames(data, headers, field)):
             return Framing.NONE
-        is_other_json = frames[-1].framing is Framing.CONNECT_JSON and not self._embedded.is_connect_json(data)
-        return Framing.NONE if is_other_json else frames[-1].framing
+        framing = Framing.GLUE if frames[-1].framing is Framing.GLUE_ZLIB else frames[-1].framing
+        is_other_json = framing is Framing.CONNECT_JSON and not self._embedded.is_connect_json(data)
+        return framing if framing in _NOTES and not is_other_json else Framing.NONE
 
-
-# --- Counts and reports the keys and values that were not decoded, or only with a caveat.
-_MAX_REPORTS_PER_SCHEMA = 3
-_MAX_REPORTS = 30
-_USE_FILE = "pass the schema with --key-schema or --value-schema"
-_NOTES: Mapping[Framing | Caveat, str] = {
-    Framing.NONE: "left {} without a schema undecoded",
-    Framing.GLUE: f"left {{}} undecoded: tierd cannot look up schemas in AWS Glue Schema Registry; {_USE_FILE}",
-    Framing.APICURIO_HEADER: f"left {{}} undecoded: tierd cannot look up the ids in Apicurio's headers; {_USE_FILE}",
-    Framing.SINGLE_OBJECT: f"left {{}} in Avro's single-object encoding undecoded; {_USE_FILE}",
-    Framing.CONNECT_JSON: "left {} in Kafka Connect's JSON as they are; --connect-types converts their types",
-    Caveat.AMBIGUOUS: "found several readings of {}, and took the one that most other records have",
-    Caveat.OTHER_MESSAGE: "found the message index of another type than the given one in {}",
-    Caveat.UNKNOWN_FIELDS: "left out fields that the schema does not define in {}",
-    Caveat.UNCONVERTED: "could not convert a decimal, date or time in {}, and left it as it is stored",
-    Caveat.OPAQUE_BODY: "left an Any body as base64 in {}: no imported or archived schema fits it unambiguously",
-    Caveat.SEVERAL_RECORDS: "decoded the Avro container in {} as an array, because it does not have exactly one record",
-    Caveat.OTHER_FINGERPRINT: "used the schema file for {} with the fingerprint of another schema; fields may be wrong",
-    Caveat.IGNORED_ID: "ignored the schema registry's id in {}, and used the schema file",
-}
-"""For data that is left undecoded, by its framing, and for caveats. The placeholder is for the number."""
-
-
-class DecodingReport:
-    def __init__(self, topic: str, report: Callable[[str, str], None]) -> None:
-        self._topic = topic
-        self._report = report
-        self._reported: Counter[int | str | None] = Counter()
-        self._counts: Counter[tuple[Framing | Caveat, Field]] = Counter()
-        self._examples: dict[Framing | Caveat, str] = {}
-        self._has_noted_age = False
-
-    def count_undecoded(self, framing: Framing, field: Field) -> None:
-        framing = Framing.GLUE if framing is Framing.GLUE_ZLIB else framing
-        self._counts[framing if framing in _NOTES else Framing.NONE, field] += 1
-
-    def count_caveats(self, partition: int, offset: int, field: Field, caveats: Caveats) -> None:
-        for caveat, detail in caveats.items():
-            self._counts[caveat, field] += 1
-            if detail and caveat not in self._examples:
-                self._examples[caveat] = f"; the first is offset {offset} of {self._topic}-{partition}: {detail}"
-
-    def print_older_record(self, schema_id: SchemaId) -> None:
+    def _note_older_record(self, schema_id: SchemaId) -> None:
         """Print a note that a record is older than its schema, but only for the first such record."""
         if not self._has_noted_age:
             self._has_noted_age = True
@@ -206,22 +207,6 @@ class DecodingReport:
                 f"some records are older than their schema (id {schema_id}); if the schema registry was rebuilt with "
                 "other ids since they were written, they are decoded with the wrong schema",
             )
-
-    def print_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
-        """Print why a key or value cannot be decoded, but only for the first failures."""
-        if self._reported[failure.schema_id] < _MAX_REPORTS_PER_SCHEMA and self._reported.total() < _MAX_REPORTS:
-            self._reported[failure.schema_id] += 1
-            where = f"{self._topic}-{partition}: offset {offset}"
-            schema = "" if failure.schema_id is None else f" with schema id {failure.schema_id}"
-            self._report("tierd", f"{where}: cannot decode the {field}{schema}: {failure.reason}")
-
-    def print_totals(self, failures: int) -> None:
-        for cause, template in _NOTES.items():
-            if amounts := [counted(count, field) for field in FIELDS if (count := self._counts[cause, field])]:
-                note = template.format(" and ".join(amounts)) + self._examples.get(cause, "")
-                self._report("note", f"{self._topic}: {note}")
-        if failures:
-            self._report("tierd", f"could not decode {counted(failures, 'key or value', 'keys or values')}")
 
 
 # --- Decodes keys or values with the schemas that their ids have in a registry.

@@ -3,7 +3,7 @@
 import json
 import zlib
 from contextlib import suppress
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from tierd.base.bounded_input import describe_excess
@@ -24,45 +24,34 @@ class EmbeddedSchemas:
 
     def __init__(self, options: FormatOptions) -> None:
         self._options = options
-        self._connect_json = ConnectJsonFormat(options)
+        self._find_container_format = lru_cache(maxsize=64)(self._compile_container)
+        self._find_connect_schema = lru_cache(maxsize=64)(partial(_compile_connect_schema, options.unconverted))
 
     def decode(self, frame: Frame) -> Reading | None:
         """Return None if *frame* has no schema to apply. Raises DecodeError."""
         if frame.framing is Framing.CONNECT_JSON and self._options.connect_types:
-            return self._connect_json.decode(frame.payload)
+            return self._decode_connect_json(frame.payload)
         if frame.framing is not Framing.CONTAINER:
             return None
         try:
-            return self._containers.decode(frame.payload)
+            return self._decode_container(frame.payload)
         except Exception as error:  # noqa: BLE001 (the library raises many types for a bad schema)
             raise DecodeError(describe_error(error)) from None
 
     def is_connect_json(self, data: bytes) -> bool:
-        return self._connect_json.has_schema(data)
+        """Return whether *data* starts as Connect's converter writes it. This is much faster than `decode`."""
+        if data.startswith(_START):
+            with suppress(*_NO_ENVELOPE):
+                return bool(self._find_connect_schema(data[len(_START) :].partition(_MIDDLE)[0]))
+        return False
 
-    @cached_property
-    def _containers(self) -> ContainerFormat:
-
-        return ContainerFormat(self._options)
-
-
-# --- Decodes a key or value that is an Avro object container file, with the schema in its header. No I/O.
-# fastavro's reader of containers has no limits, so only the records are left to the library.
-_SYNC_BYTES = 16
-
-
-class ContainerFormat:
-    def __init__(self, options: FormatOptions) -> None:
-        self._options = options
-        self._find_format = lru_cache(maxsize=64)(self._compile)
-
-    def decode(self, data: bytes) -> Reading:
-        """Return its record, or an array unless it has exactly one. Raises like `Format`."""
+    def _decode_container(self, data: bytes) -> Reading:
+        """Return the container's record, or an array unless it has exactly one. Raises like `Format`."""
         metadata, at = _read_metadata(data, len(CONTAINER_MAGIC))
         if b"avro.schema" not in metadata:
             raise ValueError("its header has no schema")
         count, records = _join_blocks(data, at, metadata.get(b"avro.codec", b"null").decode())
-        schema = self._find_format(metadata[b"avro.schema"], is_array=count != 1)
+        schema = self._find_container_format(metadata[b"avro.schema"], is_array=count != 1)
         if count == 1:
             return schema.decode_datum(records)
         block_header = bytearray()
@@ -71,9 +60,31 @@ class ContainerFormat:
         reading = schema.decode_datum(bytes(block_header) + records + b"\0")
         return reading.with_caveat(Caveat.SEVERAL_RECORDS, f"it has {counted(count, 'record')}")
 
-    def _compile(self, schema: bytes, *, is_array: bool) -> AvroFormat:
+    def _compile_container(self, schema: bytes, *, is_array: bool) -> AvroFormat:
         text = schema.decode()
         return AvroFormat(f'{{"type":"array","items":{text}}}' if is_array else text, (), self._options)
+
+    def _decode_connect_json(self, data: bytes) -> Reading | None:
+        """Return None if *data* is other JSON, or none. Both members are kept."""
+        if data.startswith(_START) and data.endswith(b"}"):  # as the converter writes it, which needs no parsing
+            schema, _, payload = data[len(_START) : -1].partition(_MIDDLE)
+            with suppress(*_NO_ENVELOPE):
+                return self._convert_payload(schema, payload)
+        with suppress(*_NO_ENVELOPE):
+            members = list(iter_members(compact(data)))
+            match sorted(members):
+                case [("payload", payload_text), ("schema", schema_text)]:
+                    return self._convert_payload(schema_text.encode(), payload_text.encode())
+        return None
+
+    def _convert_payload(self, schema_data: bytes, payload: bytes) -> Reading:
+        schema = self._find_connect_schema(schema_data)
+        return Reading(b"%b%b}" % (schema.prefix, convert(compact(payload), schema.plan).encode()), schema.name)
+
+
+# --- Parses a key or value that is an Avro object container file, with the schema in its header. No I/O.
+# fastavro's reader of containers has no limits, so only the records are left to the library.
+_SYNC_BYTES = 16
 
 
 def _read_metadata(data: bytes, at: int) -> tuple[dict[bytes, bytes], int]:
@@ -128,35 +139,7 @@ class _Schema(NamedTuple):
     plan: Plan
 
 
-class ConnectJsonFormat:
-    def __init__(self, options: FormatOptions) -> None:
-        self._find_schema = lru_cache(maxsize=64)(partial(_compile, options.unconverted))
-
-    def decode(self, data: bytes) -> Reading | None:
-        """Return None if *data* is other JSON, or none. Both members are kept."""
-        if data.startswith(_START) and data.endswith(b"}"):  # as the converter writes it, which needs no parsing
-            schema, _, payload = data[len(_START) : -1].partition(_MIDDLE)
-            with suppress(*_NO_ENVELOPE):
-                return self._convert(schema, payload)
-        with suppress(*_NO_ENVELOPE):
-            members = list(iter_members(compact(data)))
-            match sorted(members):
-                case [("payload", payload_text), ("schema", schema_text)]:
-                    return self._convert(schema_text.encode(), payload_text.encode())
-        return None
-
-    def has_schema(self, data: bytes) -> bool:
-        """Return whether *data* starts as the converter writes it. This is much faster than `decode`."""
-        with suppress(*_NO_ENVELOPE):
-            return data.startswith(_START) and bool(self._find_schema(data[len(_START) :].partition(_MIDDLE)[0]))
-        return False
-
-    def _convert(self, schema_data: bytes, payload: bytes) -> Reading:
-        schema = self._find_schema(schema_data)
-        return Reading(b"%b%b}" % (schema.prefix, convert(compact(payload), schema.plan).encode()), schema.name)
-
-
-def _compile(failed: set[str], data: bytes) -> _Schema:
+def _compile_connect_schema(failed: set[str], data: bytes) -> _Schema:
     """The schema is null if the record has none."""
     text = compact(data)
     prefix = _START + text.encode() + _MIDDLE

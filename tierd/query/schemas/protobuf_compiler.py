@@ -309,11 +309,7 @@ def simplify(text: str) -> str:
 
 def _mask(text: str) -> str:
     """Return a text of the same length, in which comments are spaces and strings consist of quotes."""
-    return _COMMENT_OR_STRING.sub(_mask_match, text)
-
-
-def _mask_match(match: re.Match[str]) -> str:
-    return ('"' if match[1] else " ") * len(match[0])
+    return _COMMENT_OR_STRING.sub(lambda match: ('"' if match[1] else " ") * len(match[0]), text)
 
 
 def _keep_standard_options(text: str, masked: str, at: int) -> tuple[str, int]:

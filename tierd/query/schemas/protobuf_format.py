@@ -71,7 +71,7 @@ class MessageFormat:
         self._decode = _bind_decoder(types, options)
         file = types.find_file(name)
         self._find_names = lru_cache(maxsize=256)(partial(_resolve_indexes, file, True))
-        self._glue_names = sorted(list_full_names(file))
+        self._glue_names = sorted(full_name for full_name, _ in _iter_named(file.package, file.message_type))
         """Glue's index is a position in this list."""
 
     def decode_frame(self, frame: Frame) -> Reading:
@@ -356,11 +356,6 @@ def _check_unknown_fields(message: Any) -> str:
                 raise ValueError(f"field {field.number} of the data does not have the type of {field.full_name}")
             first = first or f"field {unknown.field_number} of {part.DESCRIPTOR.full_name}"
     return first or "a field of a map entry"
-
-
-def list_full_names(file: Any) -> list[str]:
-    """Return those of all messages in a FileDescriptorProto."""
-    return [name for name, _ in _iter_named(file.package, file.message_type)]
 
 
 def _iter_named(scope: str, messages: Sequence[Any]) -> Iterator[tuple[str, Any]]:

@@ -165,7 +165,7 @@ class SegmentQueries:
         if self._totals.is_known_empty(to_key(part)):
             return []
         query = _VIEWS + OF + READABLE + "AND base < ? ORDER BY base"
-        return [_view(row) for row in self._query(query, (*to_key(part), below))]
+        return [to_view(row) for row in self._query(query, (*to_key(part), below))]
 
     def iter_views(self, part: PartitionId, start: int = 0) -> Iterator[SegmentView]:
         """Yield the committed segments that end above *start*, by base offset and the longer one first.
@@ -176,7 +176,7 @@ class SegmentQueries:
         for block in self.list_blocks(part):
             if block.end_offset > start:
                 self.snapshot_unloaded(part).require_loaded(block.start, block.stop)
-                yield from map(_view, self._query(query, (*to_key(part), block.start, block.stop, start)))
+                yield from map(to_view, self._query(query, (*to_key(part), block.start, block.stop, start)))
 
     def oldest_above(self, part: PartitionId, offset: int) -> SegmentView | None:
         """Return the first committed segment that ends above *offset*."""
@@ -184,7 +184,7 @@ class SegmentQueries:
         where = _OVERLAPPING + "ORDER BY base, next_base DESC LIMIT 1"
         rows = self._query(_VIEWS + where, (*to_key(part), first, MAX_OFFSET, offset))
         unloaded.require_loaded(offset, max(offset, rows[0][0]) + 1 if rows else MAX_OFFSET)
-        return _view(rows[0]) if rows else None
+        return to_view(rows[0]) if rows else None
 
     def bytes_above(self, part: PartitionId, offset: int) -> int:
         """Return the total size of the committed segments that end above *offset*. Overlaps count twice."""
@@ -203,7 +203,7 @@ class SegmentQueries:
         return {Uuid(raw) for (raw,) in self._query(query, self._bind_overlapping(part, start, stop))}
 
 
-def _view(row: tuple[Any, ...]) -> SegmentView:
+def to_view(row: tuple[Any, ...]) -> SegmentView:
     base, stop, size_bytes, largest_ms, append_ms = row
     return SegmentView(
         base=base, next_base=stop, size_bytes=size_bytes, largest_timestamp_ms=largest_ms, append_ms=append_ms

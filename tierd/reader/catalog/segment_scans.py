@@ -8,7 +8,7 @@ from tierd.base.offset_ranges import Span
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment
-from tierd.reader.catalog.segment_queries import MAX_OFFSET, SegmentQueries
+from tierd.reader.catalog.segment_queries import MAX_OFFSET, SegmentQueries, to_view
 from tierd.reader.catalog.segment_totals import HAS_RECORDS, HAS_TXN_INDEX, IS_COMMITTED, IS_LIVE, IS_UNDATED, Block
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.scheduler import Reservation
@@ -97,14 +97,7 @@ def iter_summary(catalog: Catalog, part: PartitionId, start: int, joinable: Sequ
             catalog.pages.require_loaded(part, block.start, block.stop)
             place = part.topic_id.raw, part.partition, block.start, block.stop, start
             rows = catalog.query(query, (*place, block.has_overlaps, *(offset for span in ranges for offset in span)))
-        for base, next_base, size_bytes, largest_ms, append_ms in rows:
-            yield SegmentView(
-                base=base,
-                next_base=next_base,
-                size_bytes=size_bytes,
-                largest_timestamp_ms=largest_ms,
-                append_ms=append_ms,
-            )
+        yield from map(to_view, rows)
         reached = max(reached, end)
 
 

@@ -4,8 +4,7 @@ import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
-from itertools import groupby, islice
+from itertools import batched, groupby
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans
@@ -230,7 +229,7 @@ class ObjectLister:
 
     def _list_chunks(self, folder: str) -> Iterator[tuple[PartitionId, _Chunk]]:
         for _, objects in groupby(self._bucket.store.list(folder), lambda info: info.key.rpartition("/")[0]):
-            for batch in iter(partial(_take_chunk, objects), []):
+            for batch in batched(objects, _MAX_CHUNK_OBJECTS, strict=False):
                 for key in group_by_partition(self._bucket.keys, batch):
                     fingerprint = hash(tuple([(info.key, info.size, info.etag) for info in batch]))
                     if (chunk := self._known.get(fingerprint)) is None:
@@ -253,7 +252,3 @@ def join_small_topics(wanted: Collection[str], segments: Mapping[str, int]) -> I
             yield topic_folder
         else:
             yield from (item for item in folders if item in wanted)
-
-
-def _take_chunk(objects: Iterator[ObjectInfo]) -> list[ObjectInfo]:
-    return list(islice(objects, _MAX_CHUNK_OBJECTS))

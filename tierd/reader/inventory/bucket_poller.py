@@ -229,7 +229,12 @@ class BucketPoller:
     async def _scan(self, priority: Priority, *, incremental: bool = False, due: Iterable[PartitionId] = ()) -> None:
         async with self._scanning:
             self._inventory.damaged.update(due)
-            await self._scan_inventory(priority, partial(self._refresh, incremental))
+            try:
+                topics = await self.bucket.transfers.run(partial(self._refresh, incremental), priority)
+            finally:
+                for segment_id in self._inventory.take_removed():
+                    self._forget(segment_id)
+            self._queue_changes(add_losses(topics, self.list_known_losses()))
             heads = self._inventory.erased_heads
             versions = {part: _get_erasure_version(head) for part, head in heads.items()}
             if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:
@@ -254,14 +259,6 @@ class BucketPoller:
 
     def _find_error(self) -> str | None:
         return self._inventory.error or (None if self._wal is None else self._wal.error)
-
-    async def _scan_inventory(self, priority: Priority, scan: Callable[[], dict[Uuid, ArchivedTopic]]) -> None:
-        try:
-            topics = await self.bucket.transfers.run(scan, priority)
-        finally:
-            for segment_id in self._inventory.take_removed():
-                self._forget(segment_id)
-        self._queue_changes(add_losses(topics, self.list_known_losses()))
 
     def _queue_changes(self, topics: dict[Uuid, ArchivedTopic]) -> None:
         for topic_id, topic in topics.items():

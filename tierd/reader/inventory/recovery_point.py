@@ -13,7 +13,6 @@ from tierd.reader.inventory.archived_topics import NameCandidate, assign_names
 from tierd.reader.inventory.metadata_reader import DocumentCache
 from tierd.reader.inventory.recovery_time import (
     RecoveredTopic,
-    TimeSearch,
     find_recorded_end_ms,
     find_recovery_time,
     is_mirrored,
@@ -80,14 +79,8 @@ class RecoveryReader:
         counts = count_partitions({} if settings is None else settings.by_id(), reported)
         topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
 
-        def assess(reports: Sequence[NodeReport]) -> RecoveryStatus:
-            search_snapshots = self._counts.find_times_before_addition
-            return assess_recovery(
-                topics, reports, settings, self._clock.now_ms(), search_snapshots, self._find_changed_ms
-            )
-
-        self._assess = assess
-        status = assess(reports)
+        self._assess = partial(self._assess_reports, topics, settings)
+        status = self._assess(reports)
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
         return replace(status, group_snapshot_ms=snapshots[-1].modified_ms if snapshots else None)
 
@@ -96,6 +89,39 @@ class RecoveryReader:
         later = status if self._assess is None else self._assess([report])
         is_later = later.state is RecoveryState.AVAILABLE and (later.time_ms or 0) > (status.time_ms or 0)
         return replace(later, group_snapshot_ms=status.group_snapshot_ms) if is_later else status
+
+    def _assess_reports(
+        self, topics: Sequence[RecoveredTopic], settings: KafkaTopicFile | None, reports: Sequence[NodeReport]
+    ) -> RecoveryStatus:
+        """Return what a consistent recovery of all topics would reach now and what holds it back, or why it fails."""
+        now_ms = self._clock.now_ms()
+        found = find_recovery_time(topics, reports, settings, search_snapshots=self._counts.find_times_before_addition)
+        current = [report for report in reports if not is_stale(report, now_ms)]
+        refused = RecoveryStatus(
+            state=RecoveryState.REFUSED,
+            max_age_ms=find_max_record_lag_ms(report.intervals for report in current or reports),
+            deleted_topic_ids=() if found is None else tuple(sorted(map(str, found.deleted_topic_ids))),
+        )
+        if without_point := name_partitions(topics) if found is None else found.without_point:
+            awaited_ids = {part.topic_id for part in without_point}
+            longest = min((topic for topic in topics if topic.topic_id in awaited_ids), key=self._find_changed_ms)
+            changed_ms = self._find_changed_ms(longest)
+            since_ms = changed_ms if found is None else min(changed_ms, found.time_ms)
+            names = {part: name for part, name in without_point.items() if part.topic_id == longest.topic_id}
+            return _with_cause(replace(refused, awaited_since_ms=since_ms), names, reports, now_ms)
+        if found is None:
+            return RecoveryStatus(state=RecoveryState.EMPTY)
+        status = replace(
+            refused,
+            state=RecoveryState.REFUSED if found.stale else RecoveryState.AVAILABLE,
+            time_ms=found.time_ms,
+            unarchived_topics=found.unarchived_topics,
+        )
+        if not found.stale:
+            status = _with_offsets(status, found.time_ms, reports)
+        if not found.has_live_topics:
+            return status
+        return _with_cause(status, {found.oldest.part: found.oldest.name}, reports, now_ms)
 
     def _find_changed_ms(self, topic: RecoveredTopic) -> int:
         """Return when the archive has begun to expect a topic's partitions. Adding one rewrites the topic file."""
@@ -179,45 +205,7 @@ def _describe_files(files: Sequence[TopicFile]) -> Iterator[RecoveredTopic]:
         )
 
 
-# --- Says what a consistent recovery of all topics would do now, and what holds it back. No I/O.
-def assess_recovery(
-    topics: Sequence[RecoveredTopic],
-    reports: Sequence[NodeReport],
-    settings: KafkaTopicFile | None,
-    now_ms: int,
-    search_snapshots: TimeSearch,
-    find_changed_ms: Callable[[RecoveredTopic], int],
-) -> RecoveryStatus:
-    """Return the recovery point and what holds it back, or why there is none.
-
-    *find_changed_ms* returns since when a topic's partitions have been expected to get recovery points.
-    """
-    found = find_recovery_time(topics, reports, settings, search_snapshots=search_snapshots)
-    current = [report for report in reports if not is_stale(report, now_ms)]
-    refused = RecoveryStatus(
-        state=RecoveryState.REFUSED,
-        max_age_ms=find_max_record_lag_ms(report.intervals for report in current or reports),
-        deleted_topic_ids=() if found is None else tuple(sorted(map(str, found.deleted_topic_ids))),
-    )
-    if without_point := name_partitions(topics) if found is None else found.without_point:
-        awaited_ids = {part.topic_id for part in without_point}
-        longest = min((topic for topic in topics if topic.topic_id in awaited_ids), key=find_changed_ms)
-        since_ms = find_changed_ms(longest) if found is None else min(find_changed_ms(longest), found.time_ms)
-        names = {part: name for part, name in without_point.items() if part.topic_id == longest.topic_id}
-        return _with_cause(replace(refused, awaited_since_ms=since_ms), names, reports, now_ms)
-    if found is None:
-        return RecoveryStatus(state=RecoveryState.EMPTY)
-    status = replace(
-        refused,
-        state=RecoveryState.REFUSED if found.stale else RecoveryState.AVAILABLE,
-        time_ms=found.time_ms,
-        unarchived_topics=found.unarchived_topics,
-    )
-    if not found.stale:
-        status = _with_offsets(status, found.time_ms, reports)
-    if not found.has_live_topics:
-        return status
-    return _with_cause(status, {found.oldest.part: found.oldest.name}, reports, now_ms)
+# --- Says what holds a consistent recovery back. No I/O.
 
 
 def _with_offsets(status: RecoveryStatus, time_ms: int, reports: Sequence[NodeReport]) -> RecoveryStatus:

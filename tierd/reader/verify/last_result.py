@@ -3,7 +3,7 @@
 import hashlib
 import logging
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -48,15 +48,20 @@ def record_verification(disk: Disk, state_dir: Path, report: VerifyReport, now_m
 
     Only a complete pass over all segments clears a failure, if it is at least as deep and has started after it.
     """
-    record_if_successful(disk, state_dir, report, now_ms)
     run = report.checkpoint
     if report.verdict is Verdict.FAILURE:
         count = sum(found.verdict is Verdict.FAILURE for partition in run.reports for found in partition.ranges)
         failure = VerifyFailure(failed_ms=now_ms, count=count + len(report.problems), deep=run.deep)
         record_failure(disk, state_dir, run.url, failure)
         return
+    if not report.complete:
+        return
+    try:
+        write_atomically(disk, success_path(state_dir, run.url), b"%d\n" % now_ms)
+    except (DiskFull, OSError) as error:
+        log.warning("cannot record the time of the verification: %s", error)
     earlier = read_failure(state_dir, run.url)
-    if earlier is None or not report.complete or run.percent < 100 or (earlier.deep and not run.deep):
+    if earlier is None or run.percent < 100 or (earlier.deep and not run.deep):
         return
     if not run.started_ms < earlier.failed_ms <= now_ms:  # a failure in the future means that the clock was wrong
         try:
@@ -69,9 +74,8 @@ def record_failure(disk: Disk, state_dir: Path, url: str, failure: VerifyFailure
     """Replace the recorded failure, but keep the depth that clearing it takes. Blocking."""
     earlier = read_failure(state_dir, url)
     deep = failure.deep or (earlier is not None and earlier.deep)
-    merged = VerifyFailure(failed_ms=failure.failed_ms, count=failure.count, deep=deep)
     try:
-        write_atomically(disk, _path(state_dir, url), _CODEC.encode(merged))
+        write_atomically(disk, _path(state_dir, url), _CODEC.encode(replace(failure, deep=deep)))
     except (DiskFull, OSError) as error:
         log.warning("cannot record the failed verification: %s", error)
 
@@ -96,15 +100,6 @@ def _path(state_dir: Path, url: str) -> Path:
 # The file is in the state directory and holds Unix milliseconds as text. Its name has a digest of the bucket's URL, so
 # that verifying another bucket does not count for the daemon's.
 _MAX_BYTES = 32
-
-
-def record_if_successful(disk: Disk, state_dir: Path, report: VerifyReport, now_ms: int) -> None:
-    """Record *now_ms* if the run has completed a pass over the bucket without a failure. Blocking."""
-    if report.complete and report.verdict is not Verdict.FAILURE:
-        try:
-            write_atomically(disk, success_path(state_dir, report.checkpoint.url), b"%d\n" % now_ms)
-        except (DiskFull, OSError) as error:
-            log.warning("cannot record the time of the verification: %s", error)
 
 
 def read_last_success_ms(state_dir: Path, url: str) -> int | None:

@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import pairwise
 
 from tierd.base.errors import CorruptFile
@@ -95,7 +95,7 @@ class HeadHistory:
         self.versions = versions
         self._reader = reader
         self._keys = keys
-        self._read_head = lru_cache(_CACHED_HEADS)(self._download_head)
+        self._read_head = lru_cache(_CACHED_HEADS)(partial(read_document, reader, HEAD))
         self._read_page = lru_cache(_CACHED_PAGES)(self._download_page)
 
     @cached_property
@@ -151,9 +151,6 @@ class HeadHistory:
     def _read_link(self, index: int) -> VersionLink | None:
         head = self._read_head(self.versions[index])
         return None if head is None else head.link
-
-    def _download_head(self, version: ObjectVersion) -> Head | None:
-        return read_document(self._reader, HEAD, version)
 
     def _download_page(self, key: str, page: Page) -> tuple[HeadEntry, ...] | None:
         """Any version with the page's SHA-256 will do."""

@@ -345,14 +345,9 @@ class LaterRuns:
 
     def find_first_append(self, part: PartitionId) -> int:
         """Return the lowest offset at which any of the runs has begun to append."""
-        lowest = ALL_OFFSETS
-        for claim in self._claims:
-            first_append = claim.first_append(part)
-            if first_append is not None:
-                lowest = min(lowest, first_append)
-        for claim in self._ignoring_wal:
-            lowest = min(lowest, claim.first_append(part) or 0)
-        return lowest
+        listed = (offset for claim in self._claims if (offset := claim.first_append(part)) is not None)
+        ignoring_wal = (claim.first_append(part) or 0 for claim in self._ignoring_wal)
+        return min([ALL_OFFSETS, *listed, *ignoring_wal])
 
     def find_first_reused(self, part: PartitionId) -> int:
         """Like `find_first_append`, but only for release 0.2.0. A mirror is exempt: it fetches the same records."""

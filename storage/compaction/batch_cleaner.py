@@ -109,10 +109,11 @@ class BatchCleaner:
         if not numbers:
             return self._empty_or_remove(header)
         payload = decompress_payload(batch, header, where) if payload is None else payload
+        kept = records_at(payload, numbers, where)
         if not valued:
-            return self._clean_records(batch, header, payload, records_at(payload, numbers, where))
+            return self._clean_records(batch, header, payload, kept)
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
-        return self._rewrite(header, payload, locate_retained_records(payload, count, numbers, where), horizon_ms)
+        return self._rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
 
     def _clean_records(
         self, batch: memoryview, header: BatchHeader, payload: bytes, kept: list[RawRecord]
@@ -255,11 +256,6 @@ _HEADS: Final = _VarintCache(b"\0")
 """The unused attributes byte followed by a timestamp delta."""
 
 
-def locate_retained_records(payload: bytes, count: int, numbers: Sequence[int], where: str) -> RetainedRecords:
-    """Locate the records with the ascending indexes *numbers* among *count* records. Raises CorruptFile."""
-    return RetainedRecords.of(records_at(payload, numbers, where))
-
-
 # --- The offset map of compaction: the latest offset of each key in the dirty range, in bounded memory.
 ENTRY_BYTES = 196
 """The estimated peak size of an entry: a 32-byte key, an offset, and its share of the dict and the sorted offsets."""
@@ -372,14 +368,12 @@ UNINDEXED_ABORT = "an abort marker has no entry in the .txnindex"
 """The reason of a CorruptFile whose position is the marker's offset."""
 
 
+@dataclass(slots=True)
 class _AbortedTransaction:
     """An aborted transaction whose first offset the compaction pass has reached."""
 
-    __slots__ = ("has_data", "marker_offset")
-
-    def __init__(self, marker_offset: int) -> None:
-        self.marker_offset = marker_offset
-        self.has_data = False
+    marker_offset: int
+    has_data: bool = False
 
 
 class TransactionTracker:

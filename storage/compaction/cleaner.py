@@ -7,6 +7,7 @@ the superseded records. The original segments are only read.
 import os
 from collections.abc import Buffer, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -232,40 +233,23 @@ class SizedSegment:
     time_index_bytes: int
 
 
-class _Group:
-    """Adjacent segments and their total sizes."""
-
-    def __init__(self, first: SizedSegment) -> None:
-        self.members = [first]
-        self._log_bytes = first.source.size_bytes
-        self._index_bytes = first.index_bytes
-        self._time_index_bytes = first.time_index_bytes
-
-    def take(self, sized: SizedSegment, segment_bytes: int, index_bytes: int) -> bool:
-        """Add *sized* and return True, unless the group would become too large."""
-        log_bytes = self._log_bytes + sized.source.size_bytes
-        index = self._index_bytes + sized.index_bytes
-        times = self._time_index_bytes + sized.time_index_bytes
-        offset_overflow = sized.source.next_base - 1 - self.members[0].source.base > MAX_RELATIVE
-        if (
-            log_bytes > segment_bytes
-            or max(index, times) > index_bytes
-            or (offset_overflow and sized.source.size_bytes)
-        ):
-            return False
-        self._log_bytes, self._index_bytes, self._time_index_bytes = log_bytes, index, times
-        self.members.append(sized)
-        return True
-
-
 def group_segments(sources: Sequence[SizedSegment], segment_bytes: int, index_bytes: int) -> list[list[SizedSegment]]:
     """Split *sources* into groups whose logs total at most *segment_bytes*, whose indexes of each kind total at most
     *index_bytes*, and whose relative offsets fit in an index entry."""
-    result: list[_Group] = []
+    groups: list[list[SizedSegment]] = []
+    log_total = index_total = time_total = 0
     for sized in sources:
-        if not (result and result[-1].take(sized, segment_bytes, index_bytes)):
-            result.append(_Group(sized))
-    return [group.members for group in result]
+        source = sized.source
+        log_total += source.size_bytes
+        index_total += sized.index_bytes
+        time_total += sized.time_index_bytes
+        is_too_large = log_total > segment_bytes or max(index_total, time_total) > index_bytes
+        overflows = groups and source.size_bytes and source.next_base - 1 - groups[-1][0].source.base > MAX_RELATIVE
+        if not groups or is_too_large or overflows:
+            groups.append([])
+            log_total, index_total, time_total = source.size_bytes, sized.index_bytes, sized.time_index_bytes
+        groups[-1].append(sized)
+    return groups
 
 
 # --- Writes a compacted segment and its indexes as `.cleaned` files.
@@ -336,10 +320,8 @@ class CleanedSegmentWriter:
 def remove_marked_files(disk: Disk, directory: Path, base: int, mark: Mark) -> None:
     """Delete the files with *mark* of an abandoned compacted segment. Raises OSError."""
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
-        try:
+        with suppress(FileNotFoundError):
             disk.unlink(directory / segment_file(base, suffix, mark))
-        except FileNotFoundError:
-            continue
 
 
 def remove_cleaned_files(disk: Disk, directory: Path) -> None:

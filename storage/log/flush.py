@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.files import Disk, FsyncErrors, fsync_each
-from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file
 from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
@@ -118,30 +117,67 @@ def run_together(jobs: Sequence[FlushJob]) -> dict[int, FlushDeferred | StorageF
     return failures
 
 
-class FlushState:
-    """Tracks how much of one log is flushed in its segments. Event loop thread only."""
+class LogDurability:
+    """Makes the appends of one log durable, by a flush or through the commit journal. Event loop thread only.
 
-    __slots__ = ("_is_name_durable", "_parent", "_rewinds", "_snapshot_base", "flushed_ms", "point", "sealed")
+    Only this class changes `Log.durable_end`. If the topic exposes only durable records, it also advances the high
+    watermark and the last stable offset.
+    """
 
-    def __init__(self, point: int, sealed: int, now_ms: int, parent: Path | None) -> None:
-        self.point = point
+    __slots__ = (
+        "_flushed_ms", "_is_name_durable", "_log", "_mark", "_parent", "_rewinds", "_segments", "_snapshot_base",
+        "point", "sealed",
+    )  # fmt: skip
+
+    def __init__(self, target: Log, segments: SegmentList, recovery_point: int) -> None:
+        self._log = target
+        self._segments = segments
+        # If the flushed offset came from a flush of the then active segment, only that segment's batches are known to
+        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
+        before = max(recovery_point - 1, 0)
+        self.sealed = min(segments[segments.find(before)].base, before)
+        """The offset below which closed segments are durable with their indexes and snapshots."""
+        self.point = recovery_point
         """The flushed offset: all batches below it are durable without the commit journal."""
-        self.sealed = sealed
-        """Closed segments below this offset are durable with their indexes and snapshots."""
-        self._parent = parent
+        self._parent: Path | None = target.directory.parent
         self._rewinds = 0
         self._snapshot_base = 0
         """The base offset of a segment whose snapshot is durable, although it may be above `sealed`."""
         self._is_name_durable = False
         """Whether the directory entry of the active segment is durable."""
-        self.flushed_ms = now_ms
+        self._flushed_ms = target._context.clock.monotonic_ms()
         """Monotonic time of the last flush or commit."""
+        self._mark: LogEnd | None = None
+        """Where `durable_end` is in the files, if that is known."""
 
-    def job(
-        self, segments: SegmentList, disk: Disk, *, active_to: int | None = None, closing: bool = False
-    ) -> FlushJob | None:
+    def unflushed(self, *, active: bool = False, rechecks_file: bool = True) -> FlushJob | None:
+        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
+
+        It is called shortly after appends, so it checks that they have reached the file, and has the next append check
+        again. Only the appends between these two checks can be acknowledged into a removed file.
+
+        Without *rechecks_file*, the check is skipped if nothing was appended since the last one. Use that only if the
+        file is read afterwards.
+        """
+        target = self._log
+        if rechecks_file or target.integrity.is_active_checked:
+            target.integrity.check_active_file()
+        target.integrity.is_active_checked = False
+        if target.failed is not None:
+            return None
+        job = self._plan_job(target.log_end if active else None)
+        if job is not None and job.upto == target.log_end:
+            job.end = self.mark_end()
+        elif job is not None and job.upto == job.sealed:
+            job.end = LogEnd(job.upto, job.sealed, 0, None)
+        if job is not None and job.sealed > self.sealed:
+            job.also = target._txn_inventory.update(self._segments.closed)
+        return job
+
+    def _plan_job(self, active_to: int | None, *, closing: bool = False) -> FlushJob | None:
         """Return a job for the unflushed closed segments, or None if there is nothing to flush. *active_to*, the log
         end offset, adds the active `.log`; *closing* adds its other files too."""
+        segments, disk = self._segments, self._log._context.disk
         files: list[Path] = []
         first = segments.first
         if first.base > self.sealed:  # unflushed segments were removed; this snapshot has their producer state
@@ -165,121 +201,35 @@ class FlushState:
             upto, active.base, active.directory, disk, tuple(files), names, self._parent, rewinds=self._rewinds
         )
 
-    def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
-        """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
-        None if it is already durable. See `LogDurability.memory_below`."""
-        base = segments[segments.find(offset)].base
-        if base <= max(self.sealed, self._snapshot_base, segments.first.base):
-            return None
-        path = segments.first.directory / snapshot_file(base)
-
-        def flush_snapshot() -> None:
-            try:
-                disk.fsync_file(path)
-            except FileNotFoundError:
-                return  # the log has moved, which made it durable, or there is no snapshot
-            disk.fsync_dir(path.parent)
-            self._snapshot_base = base
-
-        return flush_snapshot
-
-    def restart(self, offset: int) -> None:
-        """Record that the log was reset to one durable, empty segment at *offset*."""
-        self.point = self.sealed = offset
-        self._is_name_durable = True
-
-    def rewind(self, offset: int) -> None:
-        """Record that the log now ends with a new segment at *offset*. Jobs in progress no longer count."""
-        self.point = min(self.point, offset)
-        self.sealed = min(self.sealed, max(offset - 1, 0))  # the snapshot at *offset* is new
-        self._snapshot_base = 0
-        self._is_name_durable = False
-        self._rewinds += 1
-
-    def is_current(self, job: FlushJob) -> bool:
-        return job.rewinds == self._rewinds
-
-    def rehome(self, log_end: int, active_base: int) -> None:
-        """Record that the log has moved to a directory where all of it is durable."""
-        self.point, self.sealed = log_end, active_base
-        self._is_name_durable, self._parent = True, None
-
-    def done(self, job: FlushJob, now_ms: int) -> None:
-        """Advance the flushed offset after *job* has succeeded."""
-        self.point = max(self.point, job.upto)
-        if job.sealed >= self.sealed:
-            self.sealed = job.sealed
-            self._is_name_durable = self._is_name_durable or job.names
-        self.flushed_ms = now_ms
-        if job.parent is not None:
-            self._parent = None
-
-
-class LogDurability:
-    """Makes the appends of one log durable, by a flush or through the commit journal. Event loop thread only.
-
-    Only this class changes `Log.durable_end`. If the topic exposes only durable records, it also advances the high
-    watermark and the last stable offset.
-    """
-
-    __slots__ = ("_log", "_mark", "_segments", "state")
-
-    def __init__(self, target: Log, segments: SegmentList, recovery_point: int) -> None:
-        self._log = target
-        self._segments = segments
-        # If the flushed offset came from a flush of the then active segment, only that segment's batches are known to
-        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
-        before = max(recovery_point - 1, 0)
-        sealed = min(segments[segments.find(before)].base, before)
-        self.state = FlushState(recovery_point, sealed, target._context.clock.monotonic_ms(), target.directory.parent)
-        self._mark: LogEnd | None = None
-        """Where `durable_end` is in the files, if that is known."""
-
-    @property
-    def sealed(self) -> int:
-        """The offset below which closed segments are durable with their indexes and snapshots."""
-        return self.state.sealed
-
-    def unflushed(self, *, active: bool = False, rechecks_file: bool = True) -> FlushJob | None:
-        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
-
-        It is called shortly after appends, so it checks that they have reached the file, and has the next append check
-        again. Only the appends between these two checks can be acknowledged into a removed file.
-
-        Without *rechecks_file*, the check is skipped if nothing was appended since the last one. Use that only if the
-        file is read afterwards.
-        """
-        target = self._log
-        if rechecks_file or target.integrity.is_active_checked:
-            target.integrity.check_active_file()
-        target.integrity.is_active_checked = False
-        if target.failed is not None:
-            return None
-        job = self.state.job(self._segments, target._context.disk, active_to=target.log_end if active else None)
-        if job is not None and job.upto == target.log_end:
-            job.end = self.mark_end()
-        elif job is not None and job.upto == job.sealed:
-            job.end = LogEnd(job.upto, job.sealed, 0, None)
-        if job is not None and job.sealed > self.state.sealed:
-            job.also = target._txn_inventory.update(self._segments.closed)
-        return job
-
     def flush_due(self, now_monotonic_ms: int) -> bool:
         """Return whether the topic's flush settings call for a commit now."""
         target = self._log
         behind = target.log_end - target.durable_end if target._has_own_files else 0
-        return flush_due(target.settings, behind, now_monotonic_ms - self.state.flushed_ms)
+        if not behind:
+            return False
+        messages, ms = target.settings.flush_messages, target.settings.flush_ms
+        return (
+            target.settings.visible_when_durable
+            or (messages is not None and behind >= messages)
+            or (ms is not None and now_monotonic_ms - self._flushed_ms >= ms)
+        )
 
     def flushed(self, job: FlushJob) -> None:
         """Advance the flushed offset after *job* has run, or reject further appends if it failed."""
         if job.directory != self._log.directory:
             return  # the log moved to another data directory, which made all of it durable
-        if job.put_off or not (job.failed or self.state.is_current(job)):
+        if job.put_off or not (job.failed or job.rewinds == self._rewinds):
             return
         if job.failed:
             self._log.failed = "fsync failed, so the state of the log on disk is unknown"
             return
-        self.state.done(job, self._log._context.clock.monotonic_ms())
+        self.point = max(self.point, job.upto)
+        if job.sealed >= self.sealed:
+            self.sealed = job.sealed
+            self._is_name_durable = self._is_name_durable or job.names
+        self._flushed_ms = self._log._context.clock.monotonic_ms()
+        if job.parent is not None:
+            self._parent = None
         if job.end is not None:
             self._advance_durable_end(job.end)
 
@@ -294,7 +244,7 @@ class LogDurability:
         if target.log_end > self._segments.first.base and target.log_end not in target._snapshots:
             target._snapshots.write(target.log_end, target._producers)
         has_changed = target._snapshots.has_written  # an append or a recovery has led to a new snapshot by now
-        job = self.state.job(self._segments, target._context.disk, active_to=target.log_end, closing=has_changed)
+        job = self._plan_job(target.log_end, closing=has_changed)
         save_inventory = target._txn_inventory.update(self._segments, anew=True)
         if job is not None:
             job.end, job.also = self.mark_end(), save_inventory
@@ -305,7 +255,21 @@ class LogDurability:
     def memory_below(self, offset: int) -> Callable[[], None] | None:
         """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
         None if it is already durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
-        return self.state.memory_below(self._segments, self._log._context.disk, offset)
+        segments, disk = self._segments, self._log._context.disk
+        base = segments[segments.find(offset)].base
+        if base <= max(self.sealed, self._snapshot_base, segments.first.base):
+            return None
+        path = segments.first.directory / snapshot_file(base)
+
+        def flush_snapshot() -> None:
+            try:
+                disk.fsync_file(path)
+            except FileNotFoundError:
+                return  # the log has moved, which made it durable, or there is no snapshot
+            disk.fsync_dir(path.parent)
+            self._snapshot_base = base
+
+        return flush_snapshot
 
     def flush_snapshot_for(self, offset: int) -> None:
         """Run the function of `memory_below` in this thread."""
@@ -346,7 +310,7 @@ class LogDurability:
 
     def journaled(self, end: LogEnd) -> None:
         """Record that the commit journal has the batches up to *end*."""
-        self.state.flushed_ms = self._log._context.clock.monotonic_ms()
+        self._flushed_ms = self._log._context.clock.monotonic_ms()
         self._advance_durable_end(end)
 
     def _advance_durable_end(self, end: LogEnd) -> None:
@@ -363,22 +327,28 @@ class LogDurability:
 
     def restart(self, offset: int) -> None:
         """Record that the log was reset to one durable, empty segment at *offset*."""
-        self.state.restart(offset)
+        self.point = self.sealed = offset
+        self._is_name_durable = True
         self.reset_durable_end()
 
     def rewind(self, offset: int) -> None:
-        """Record that the log now ends with a new segment at *offset*."""
-        self.state.rewind(offset)
+        """Record that the log now ends with a new segment at *offset*. Jobs in progress no longer count."""
+        self.point = min(self.point, offset)
+        self.sealed = min(self.sealed, max(offset - 1, 0))  # the snapshot at *offset* is new
+        self._snapshot_base = 0
+        self._is_name_durable = False
+        self._rewinds += 1
         self.reset_durable_end()
 
     def rehome(self) -> None:
         """Record that the log has moved to a directory where all of it is durable."""
-        self.state.rehome(self._log.log_end, self._segments.active.base)
+        self.point, self.sealed = self._log.log_end, self._segments.active.base
+        self._is_name_durable, self._parent = True, None
         self.reset_durable_end()
 
     def reset_durable_end(self) -> None:
         """Forget what was journaled, because the flushed offset has been set anew."""
-        self._log.durable_end = self.state.point
+        self._log.durable_end = self.point
         self._mark = self.mark_end() if self._log.durable_end == self._log.log_end else None
 
 
@@ -395,18 +365,6 @@ def _read_back(segment: Segment, position: int, size_bytes: int) -> bytes | None
     finally:
         segment.handle.release()
     return batches if len(batches) == size_bytes else None
-
-
-def flush_due(settings: TopicSettings, behind: int, quiet_ms: int) -> bool:
-    """Return whether *behind* unflushed records need a flush, *quiet_ms* after the previous one."""
-    if not behind:
-        return False
-    messages, ms = settings.flush_messages, settings.flush_ms
-    return (
-        settings.visible_when_durable
-        or (messages is not None and behind >= messages)
-        or (ms is not None and quiet_ms >= ms)
-    )
 
 
 def _files(segment: Segment, end: int) -> list[Path]:

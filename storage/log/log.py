@@ -27,19 +27,18 @@ from tierd.storage.log.batch_validation import RecordValidator, check_batch, val
 from tierd.storage.log.flush import LogDurability
 from tierd.storage.log.log_compaction import LogCompaction
 from tierd.storage.log.remote_seed import SeedFiles, reset_log
-from tierd.storage.log.roll import AppendResult, apply_timestamp_type, must_roll, roll_segments, write_batch
+from tierd.storage.log.roll import AppendResult, apply_timestamp_type, must_roll, new_segment, write_batch
 from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
 from tierd.storage.recovery.lazy_validation import validate_closed_segment
 from tierd.storage.recovery.log_loader import LoadedLog
 from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
-from tierd.storage.segment.segment import Segment
-from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.segment.segment import Segment, remove_files
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.state.quarantine import LogContext
-from tierd.storage.state.segment_inventory import write_inventory
+from tierd.storage.state.segment_inventory import add_to_inventory, write_inventory
 from tierd.storage.view import (
     EMPTY_SLICE,
     AbortedTxn,
@@ -141,7 +140,7 @@ class Log:
         self._where = str(name)
         self._snapshots = loaded.snapshots
         self._txn_inventory = loaded.listed
-        self.compaction = LogCompaction(self, self._segments, self._snapshots, context, lambda: self._producers)
+        self.compaction = LogCompaction(self)
         self.failed: str | None = None
         """Why appends are rejected after a write or flush with an unknown outcome."""
         self.read_only: str | None = None
@@ -216,7 +215,7 @@ class Log:
     @property
     def recovery_point(self) -> int:
         """The offset below which all batches are flushed in their segments."""
-        return self.durability.state.point
+        return self.durability.point
 
     @property
     def commit_due(self) -> bool:
@@ -333,12 +332,45 @@ class Log:
         return len(self._segments)
 
     def closed(self) -> tuple[SegmentView, ...]:
-        """Return the closed segments, oldest first."""
-        return closed_views(self._segments)
+        """Return the closed segments, oldest first. Raises OSError."""
+        views = []
+        for segment, next_base in self._segments.ranges():
+            if segment.view is None:
+                segment.view = _segment_view(segment, next_base)
+            views.append(segment.view)
+        return tuple(views)
 
     def view(self) -> PartitionView:
         """Return the complete partition state that the tierer needs for planning. Raises OSError."""
-        return partition_view(self, self._segments, self.pinned_by)
+        active = self._segments.active
+        return PartitionView(
+            name=self.name,
+            id=PartitionId(self.topic_id, self.name.partition),
+            directory=self.directory,
+            settings=self.settings,
+            log_start=self.log_start,
+            local_start=self.local_start,
+            log_end=self.log_end,
+            last_stable=self.uploadable_end,
+            confirmed_stable=self.last_stable if self.waits_for_bucket else None,
+            uncut_start=self.uncut_start,
+            is_start_known=self.start_known,
+            recovery_point=self.recovery_point,
+            leader_epoch=self.leader_epoch,
+            closed=self.closed(),
+            active_base=active.base,
+            active_bytes=active.size_bytes,
+            active_append_ms=active.first_append_ms,
+            pinned_by=self.pinned_by,
+            cleaned_to=self.compaction.cleaned_to,
+            cleaning=self.compaction.running,
+            lost=tuple(lost for gap in self.gaps for lost in uncovered(self.found_gaps, *gap)),
+            undecided=self.undecided_ranges,
+            accepted=self.accepted_gaps,
+            txn_index_crcs=self._txn_inventory.list_crcs(self._segments),
+            reserved_end=self.reserved_end,
+            unresolved=tuple(gap for gap in self.found_gaps if gap[1] > self.log_start),
+        )
 
     # -- reading --
 
@@ -653,14 +685,27 @@ class Log:
         return True
 
     def _roll_to(self, base: int) -> None:
+        """Start a new segment at *base*. Its files and the producer snapshot are written first, so that the old segment
+        stays intact and active after DiskFull or OSError."""
         self.integrity.check_active_file()
         if self.failed is not None:
             raise StorageFailed(f"{self.failed}; restart to recover from the disk")
-        context = self._context
-        roll_segments(
-            self._segments, base, context.fds, context.disk, context.indexes, self._snapshots,
-            self._producers, self._settings,
-        )  # fmt: skip
+        active, disk, indexes = self._segments.active, self._context.disk, self._context.indexes
+        segment = new_segment(active, base, self._context.fds, disk, self._settings)
+        try:
+            self._snapshots.write(base, self._producers)
+            active.seal(disk)
+        except DiskFull, OSError:
+            remove_files(segment, disk)
+            raise
+        aborted = active.aborted
+        active.close()
+        if active.loaded is not None:
+            indexes.keep(active, active.loaded)
+        if aborted is not None and active.has_txn_index:
+            indexes.keep_aborted(active, aborted)
+        self._segments.append(segment)
+        add_to_inventory(disk, active.directory, active, base)
 
     def maybe_roll(self, now_ms: int) -> bool:
         """Roll if the first append to the active segment was more than `segment.ms` ago."""
@@ -778,7 +823,6 @@ class Log:
         self._context, self.directory = context, directory
         self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
-        self.compaction = self.compaction.rehomed(context)
         self.durability.rehome()
         if not self.waits_for_bucket:
             self.high_watermark, self.last_stable = self.log_end, self._stable
@@ -813,16 +857,6 @@ class Log:
             segment.handle.drop()
 
 
-def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:
-    """Return views of the closed segments, oldest first. Raises OSError."""
-    views = []
-    for segment, next_base in segments.ranges():
-        if segment.view is None:
-            segment.view = _segment_view(segment, next_base)
-        views.append(segment.view)
-    return tuple(views)
-
-
 def _segment_view(segment: Segment, next_base: int) -> SegmentView:
     largest = segment.largest_timestamp()
     return SegmentView(
@@ -832,36 +866,4 @@ def _segment_view(segment: Segment, next_base: int) -> SegmentView:
         largest_timestamp_ms=None if largest is None else largest[0],
         append_ms=segment.append_ms,
         first_append_ms=segment.first_append_ms,
-    )
-
-
-def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> PartitionView:
-    active = segments.active
-    return PartitionView(
-        name=log.name,
-        id=PartitionId(log.topic_id, log.name.partition),
-        directory=log.directory,
-        settings=log.settings,
-        log_start=log.log_start,
-        local_start=log.local_start,
-        log_end=log.log_end,
-        last_stable=log.uploadable_end,
-        confirmed_stable=log.last_stable if log.waits_for_bucket else None,
-        uncut_start=log.uncut_start,
-        is_start_known=log.start_known,
-        recovery_point=log.recovery_point,
-        leader_epoch=log.leader_epoch,
-        closed=closed_views(segments),
-        active_base=active.base,
-        active_bytes=active.size_bytes,
-        active_append_ms=active.first_append_ms,
-        pinned_by=pinned_by,
-        cleaned_to=log.compaction.cleaned_to,
-        cleaning=log.compaction.running,
-        lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
-        undecided=log.undecided_ranges,
-        accepted=log.accepted_gaps,
-        txn_index_crcs=log._txn_inventory.list_crcs(segments),
-        reserved_end=log.reserved_end,
-        unresolved=tuple(gap for gap in log.found_gaps if gap[1] > log.log_start),
     )

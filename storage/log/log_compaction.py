@@ -1,7 +1,7 @@
 """The compaction state of one log: plans a run, builds its job and swaps in the results. Event loop thread only."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,11 +22,9 @@ from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, segment_file
 from tierd.storage.format.indexes import AbortedEntry
+from tierd.storage.recovery.directory_inspection import LOG_LAST
 from tierd.storage.recovery.segment_recovery import find_aborted
 from tierd.storage.segment.segment import Segment
-from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.state.producer_state import ProducerSnapshots, ProducerStateManager
-from tierd.storage.state.quarantine import LogContext
 from tierd.storage.state.segment_inventory import add_to_inventory, write_inventory
 from tierd.storage.view import SegmentView
 
@@ -40,19 +38,9 @@ class LogCompaction:
     For each run, call `plan`, `job`, `swap_in` for each group, `flush` and `finished`.
     """
 
-    def __init__(
-        self,
-        log: Log,
-        segments: SegmentList,
-        snapshots: ProducerSnapshots,
-        context: LogContext,
-        producers: Callable[[], ProducerStateManager],
-    ) -> None:
+    def __init__(self, log: Log) -> None:
         self._log = log
-        self._segments = segments
-        self._snapshots = snapshots
-        self._context = context
-        self._producers = producers
+        self._segments = log._segments
         self.cleaned_to: int | None = None
         """The offset below which the log is compacted, as in `cleaner-offset-checkpoint`; None before any run."""
         self.running = False
@@ -61,12 +49,6 @@ class LogCompaction:
         """The wall clock time of the last successful run since startup."""
         self.problem: str | None = None
         """Why the last run failed, or None if it succeeded."""
-
-    def rehomed(self, context: LogContext) -> LogCompaction:
-        """Return a copy for the log's new data directory. No run may be in progress."""
-        moved = LogCompaction(self._log, self._segments, self._snapshots, context, self._producers)
-        moved.cleaned_to, moved.finished_ms, moved.problem = self.cleaned_to, self.finished_ms, self.problem
-        return moved
 
     def know(self, cleaned_to: int | None) -> None:
         """Restore the offset below which the log is compacted from the checkpoint. It is capped at the log end offset,
@@ -79,7 +61,7 @@ class LogCompaction:
 
     def dirty(self, copied_to: int | None) -> CleanPlan | None:
         """Return the cleanable range regardless of its dirty ratio, or None. Raises CorruptFile, OSError."""
-        return find_cleanable_range(self._log.view(), copied_to, self._context.clock.now_ms())
+        return find_cleanable_range(self._log.view(), copied_to, self._log._context.clock.now_ms())
 
     def job(
         self, plan: CleanPlan, *, now_ms: int, keep_deletes: bool, memory_bytes: int, reserve_bytes: int
@@ -118,23 +100,59 @@ class LogCompaction:
         """Replace the group's segments with the compacted one. Return False if one of them was deleted meanwhile.
 
         After False, DiskFull or OSError, abandon the remaining groups: a tombstone must not be removed before the
-        records that it deletes. After StorageFailed, a restart completes the swap.
+        records that it deletes. After StorageFailed, a restart completes the swap, and the log must not
+        be written to. Startup can finish or undo these steps after a crash:
+
+        1. Rename `.cleaned` to `.swap`, the log last. Startup undoes the swap before this point, and finishes it after.
+        2. Rename the old files to `.deleted`. Readers keep their descriptors.
+        3. Rename `.swap` to the final names, the log last.
+
+        Renames within a directory are assumed to persist in order, so no step needs an fsync. The caller must `flush`
+        before it records the range as compacted.
         """
-        log = self._log
+        segments, disk, directory = self._segments, self._log._context.disk, self._segments.first.directory
+        first = segments.find(group.base)
+        if tuple(segment.base for segment in segments.closed[first : first + len(group.bases)]) != group.bases:
+            remove_marked_files(disk, directory, group.base, Mark.CLEANED)
+            return False
         try:
-            return swap_in(self._context, self._segments, self._snapshots, group, log.settings.file_delete_delay_ms)
-        except StorageFailed as error:
-            log.failed = str(error)
+            write_inventory(disk, directory, (kept for kept in segments.ranges() if kept[0].base not in group.bases))
+            _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
+        except DiskFull, OSError:
+            for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap without `.cleaned`
+                remove_marked_files(disk, directory, group.base, mark)
             raise
+        try:
+            self._replace_segments(group, first)
+            _rename(disk, directory, group, Mark.SWAP, Mark.NONE)
+        except (DiskFull, OSError) as error:
+            self._log.failed = f"cannot finish swapping in a compacted segment in {directory}: {error}"
+            raise StorageFailed(self._log.failed) from error
+        add_to_inventory(disk, directory, segments[first], segments[first + 1].base)
+        return True
+
+    def _replace_segments(self, group: CleanedGroup, first: int) -> None:
+        """Delete the old segments, but keep the first one's snapshot, because the new one has the same base offset."""
+        context, delay_ms = self._log._context, self._log.settings.file_delete_delay_ms
+        fresh = Segment(self._segments.first.directory, group.base, context.fds, group.size_bytes, group.append_ms)
+        fresh.has_txn_index = group.has_txn_index
+        old = self._segments.replace(first, len(group.bases), fresh)
+        for segment in old:
+            context.indexes.forget(segment)
+        for segment in old[1:]:
+            self._log._snapshots.forget(segment.base)
+        context.trash.throw(old[1:], delay_ms)
+        context.trash.throw_files([old[0].path(suffix) for suffix in LOG_LAST], delay_ms)
+        old[0].handle.drop()
 
     def flush(self) -> None:
         """Make the completed swaps durable. Safe in any thread. Raises OSError."""
-        self._context.disk.fsync_dir(self._log.directory)
+        self._log._context.disk.fsync_dir(self._log.directory)
 
     def finished(self, report: CleanReport) -> None:
         """Record a finished run, after all its swaps are durable."""
         self.cleaned_to = max(self.cleaned_to or 0, report.cleaned_to)
-        self.finished_ms, self.problem = self._context.clock.now_ms(), None
+        self.finished_ms, self.problem = self._log._context.clock.now_ms(), None
 
     def unindexed(self, error: CorruptFile) -> Callable[[], bool] | None:
         """Return a function that checks, in any thread, whether a missing `.txnindex` caused *error*, or None if it
@@ -155,7 +173,7 @@ class LogCompaction:
             segment = self._segments[at]
             if not segment.has_txn_index:
                 continue
-            for entry in self._context.indexes.aborted(segment, self._segments.next_base(at)).since(start):
+            for entry in self._log._context.indexes.aborted(segment, self._segments.next_base(at)).since(start):
                 if entry.first_offset < stop:
                     entries.append(entry)
                 if entry.last_stable >= stop:
@@ -165,7 +183,7 @@ class LogCompaction:
     def _last_batches(self) -> tuple[LastBatch, ...]:
         return tuple(
             LastBatch(state.producer_id, state.batches[-1].last_offset if state.batches else None, state.epoch)
-            for state in self._producers().producers
+            for state in self._log._producers.producers
         )
 
     def _first_timestamp(self, view: SegmentView) -> int | None:
@@ -179,83 +197,8 @@ class LogCompaction:
             segment.handle.release()
 
 
-# --- Replaces segments with their compacted version, in steps that startup can finish or undo after a crash.
-# 1. Rename `.cleaned` to `.swap`, the log last. Startup undoes the swap before this point, and finishes it after.
-# 2. Rename the old files to `.deleted`. Readers keep their descriptors.
-# 3. Rename `.swap` to the final names, the log last.
-#
-# Renames within a directory are assumed to persist in order, so no step needs an fsync. The caller must fsync the
-# directory before it records the range as compacted.
-_LOG_LAST = (Suffix.TXN_INDEX, Suffix.TIME_INDEX, Suffix.INDEX, Suffix.LOG)
-
-
-def find_source_segments(segments: SegmentList, group: CleanedGroup) -> int | None:
-    """Return the index of the first segment that *group* replaces, or None unless all are present and adjacent."""
-    first = segments.find(group.base)
-    bases = [segment.base for segment in segments.closed[first : first + len(group.bases)]]
-    return first if tuple(bases) == group.bases else None
-
-
-def swap_in(
-    context: LogContext, segments: SegmentList, snapshots: ProducerSnapshots, group: CleanedGroup, delay_ms: int
-) -> bool:
-    """Swap in *group*. If one of its old segments is gone, delete the `.cleaned` files and return False.
-
-    Event loop thread only. After DiskFull or OSError nothing has changed. After StorageFailed the swap is incomplete,
-    and the log must not be written to.
-    """
-    disk, directory = context.disk, segments.first.directory
-    first = find_source_segments(segments, group)
-    if first is None:
-        remove_marked_files(disk, directory, group.base, Mark.CLEANED)
-        return False
-    try:
-        write_inventory(disk, directory, (kept for kept in segments.ranges() if kept[0].base not in group.bases))
-        _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
-    except DiskFull, OSError:
-        for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap that has no `.cleaned`
-            remove_marked_files(disk, directory, group.base, mark)
-        raise
-    try:
-        _replace(context, segments, snapshots, group, first, delay_ms)
-    except (DiskFull, OSError) as error:
-        raise StorageFailed(f"cannot finish swapping in a compacted segment in {directory}: {error}") from error
-    add_to_inventory(disk, directory, segments[first], segments[first + 1].base)
-    return True
-
-
-def _replace(
-    context: LogContext,
-    segments: SegmentList,
-    snapshots: ProducerSnapshots,
-    group: CleanedGroup,
-    first: int,
-    delay_ms: int,
-) -> None:
-    directory = segments.first.directory
-    fresh = Segment(directory, group.base, context.fds, group.size_bytes, group.append_ms)
-    fresh.has_txn_index = group.has_txn_index
-    old = segments.replace(first, len(group.bases), fresh)
-    for segment in old:
-        context.indexes.forget(segment)
-    _delete_old_segments(context, snapshots, old, delay_ms)
-    _rename(context.disk, directory, group, Mark.SWAP, Mark.NONE)
-
-
-def _delete_old_segments(
-    context: LogContext, snapshots: ProducerSnapshots, old: Sequence[Segment], delay_ms: int
-) -> None:
-    """Delete the old segments, but keep the first one's snapshot, because the new segment has the same base offset."""
-    for segment in old[1:]:
-        snapshots.forget(segment.base)
-    context.trash.throw(old[1:], delay_ms)
-    kept = old[0]
-    context.trash.throw_files([kept.path(suffix) for suffix in _LOG_LAST], delay_ms)
-    kept.handle.drop()
-
-
 def _rename(disk: Disk, directory: Path, group: CleanedGroup, old: Mark, new: Mark) -> None:
-    for suffix in _LOG_LAST:
+    for suffix in LOG_LAST:
         if suffix is not Suffix.TXN_INDEX or group.has_txn_index:
             source, target = (directory / segment_file(group.base, suffix, mark) for mark in (old, new))
             disk.replace(source, target)

@@ -10,14 +10,10 @@ from tierd.storage.format.batch import clear_log_append_bit, set_log_append_time
 from tierd.storage.format.batch_header import LOG_APPEND_TIME, NO_TIMESTAMP, BatchHeader
 from tierd.storage.format.indexes import MAX_RELATIVE
 from tierd.storage.fs.fd_cache import FdCache
-from tierd.storage.segment.index_cache import IndexCache
 from tierd.storage.segment.segment import Segment, remove_files
-from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.state.producer_state import ProducerSnapshots, ProducerStateManager
-from tierd.storage.state.segment_inventory import add_to_inventory
 
 
-# --- Decides when the active segment is rolled, and performs the roll (ENGINE.md, "Roll").
+# --- Decides when the active segment is rolled, and creates the next one (ENGINE.md, "Roll").
 def must_roll(active: Segment, header: BatchHeader, offset: int, settings: TopicSettings) -> bool:
     """Return whether the batch *header*, which will start at *offset*, needs a new segment."""
     builder = active.builder
@@ -49,36 +45,6 @@ def new_segment(active: Segment, base: int, fds: FdCache, disk: Disk, settings: 
         remove_files(segment, disk)
         raise
     return segment
-
-
-def roll_segments(
-    segments: SegmentList,
-    base: int,
-    fds: FdCache,
-    disk: Disk,
-    indexes: IndexCache,
-    snapshots: ProducerSnapshots,
-    producers: ProducerStateManager,
-    settings: TopicSettings,
-) -> None:
-    """Start a new segment at *base*. Its files and the producer snapshot are written first, so that the old segment
-    stays intact and active after DiskFull or OSError."""
-    active = segments.active
-    segment = new_segment(active, base, fds, disk, settings)
-    try:
-        snapshots.write(base, producers)
-        active.seal(disk)
-    except DiskFull, OSError:
-        remove_files(segment, disk)
-        raise
-    aborted = active.aborted
-    active.close()
-    if active.loaded is not None:
-        indexes.keep(active, active.loaded)
-    if aborted is not None and active.has_txn_index:
-        indexes.keep_aborted(active, aborted)
-    segments.append(segment)
-    add_to_inventory(disk, active.directory, active, base)
 
 
 # --- The steps of `Log.append` that set a batch's timestamp and write it to the active segment.

@@ -356,7 +356,7 @@ class LogDirectory:
             self._disk.fsync_dir(self.path)
         given = PartitionCheckpoints(clean=True, log_start=0)
         found = PartitionToLoad(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
-        return self._build_log(found, load_log(self.context, directory, tp, topic_id, settings, given))
+        return self._build_log(found, load_log(self.context, found))
 
     def adopt(self, made: Log) -> None:
         """Add a log returned by `make` to `logs`."""
@@ -434,8 +434,8 @@ class LogDirectory:
                     prepared.append(self._files.prepare(name, {**self._kept_rows.get(name, {}), **rows}))
 
         def write() -> None:
-            for file in prepared:
-                file.write()
+            for write_file in prepared:
+                write_file()
 
         return write
 

@@ -6,8 +6,9 @@ if it has changed, and older contents never overwrite newer ones.
 
 import logging
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
@@ -47,12 +48,12 @@ class OffsetCheckpoints:
         """Return whether the file was successfully read or written."""
         return name in self._written
 
-    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> PreparedCheckpoint:
-        """Capture the file's new contents. The result can be written in any thread."""
+    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> Callable[[], None]:
+        """Capture the new contents. The result writes them durably in any thread, or raises DiskFull, OSError."""
         self._version += 1
-        return PreparedCheckpoint(self, name, self._version, encode_checkpoint(offsets))
+        return partial(self._write, name, self._version, encode_checkpoint(offsets))
 
-    def write(self, name: str, number: int, raw: bytes) -> None:
+    def _write(self, name: str, number: int, raw: bytes) -> None:
         with self._lock:
             last_number, last_raw = self._written.get(name, (0, b""))
             if number < last_number:
@@ -72,20 +73,6 @@ class OffsetCheckpoints:
             raw = encode_checkpoint(rows)
             write_atomically(self._disk, self._directory / name, raw)
             self._written[name] = (last_number, raw)
-
-
-class PreparedCheckpoint:
-    """The captured contents of one checkpoint file."""
-
-    def __init__(self, files: OffsetCheckpoints, name: str, number: int, raw: bytes) -> None:
-        self._files = files
-        self._name = name
-        self._version = number
-        self._raw = raw
-
-    def write(self) -> None:
-        """Durably write the file. Raises DiskFull, OSError."""
-        self._files.write(self._name, self._version, self._raw)
 
 
 class LogStartCheckpoint:
@@ -131,7 +118,7 @@ class LogStartCheckpoint:
         if self.lists(tp, start):
             return
         rows = self.rows() | {tp: start}
-        self._prepare(rows).write()
+        self._prepare(rows)()
         self.know(rows)
 
     def move(self, targets: Mapping[TopicPartition, int]) -> LogStartUpdate:
@@ -141,7 +128,7 @@ class LogStartCheckpoint:
         self._writing = self.rows()
         return LogStartUpdate(self, dict(targets), self._prepare(self._writing))
 
-    def _prepare(self, rows: Mapping[TopicPartition, int]) -> PreparedCheckpoint:
+    def _prepare(self, rows: Mapping[TopicPartition, int]) -> Callable[[], None]:
         return self._files.prepare(LOG_START_CHECKPOINT, {**self.kept, **rows})
 
     def moved(self, targets: Mapping[TopicPartition, int], *, durable: bool) -> None:
@@ -162,11 +149,11 @@ class LogStartUpdate:
 
     starts: LogStartCheckpoint
     targets: Mapping[TopicPartition, int]
-    file: PreparedCheckpoint
+    write_file: Callable[[], None]
 
     def run(self) -> None:
         """Durably write the checkpoint. Raises DiskFull, OSError."""
-        self.file.write()
+        self.write_file()
 
     def ended(self, *, durable: bool) -> None:
         self.starts.moved(self.targets, durable=durable)

@@ -9,7 +9,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -113,8 +113,7 @@ class PartitionCopy:
                 known = self._logs[name] = _CopiedLog(inode, 0)
                 self._disk.write_new(self.target / name, b"")
             start = known.size_bytes
-            file = self._disk.open(self.target / name)
-            try:
+            with closing(self._disk.open(self.target / name)) as file:
                 while known.size_bytes < size:
                     if stopping():
                         raise CopyStopped(f"the copy of {self.source} was cancelled")
@@ -127,8 +126,6 @@ class PartitionCopy:
                     known.size_bytes += len(chunk)
                 self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
                 file.fsync()
-            finally:
-                file.close()
         return size - start
 
     def _copy_small_file(self, name: str, stat: os.stat_result) -> None:
@@ -139,8 +136,7 @@ class PartitionCopy:
         self._others[name] = stamp if is_mtime_reliable else (stat.st_ino, -1, 0)
         with self._open_source(name) as fd:
             self._disk.write_new(self.target / name, b"")
-            file = self._disk.open(self.target / name)
-            try:
+            with closing(self._disk.open(self.target / name)) as file:
                 for position, size in _extents(fd, stat.st_size):
                     chunk = self._read(fd, position, size)
                     if len(chunk) != size:
@@ -150,8 +146,6 @@ class PartitionCopy:
                 file.truncate(stat.st_size)
                 self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
                 file.fsync()
-            finally:
-                file.close()
 
     @contextmanager
     def _open_source(self, name: str) -> Iterator[int]:

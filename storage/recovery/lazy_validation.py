@@ -228,44 +228,37 @@ def _remove_next(context: LogContext, name: TopicPartition, segments: SegmentLis
     return duplicate
 
 
+@dataclass
 class _SegmentRepair:
     """The repair of one segment. Call `run` in any thread, and the function that it returns on the event loop."""
 
-    def __init__(
-        self,
-        context: LogContext,
-        name: TopicPartition,
-        segment: Segment,
-        ending: _ValidEnd,
-        lost: Gap | None,
-        covered: Sequence[Segment],
-        gaps: GapTracker,
-        on_repaired: OnRepaired,
-    ) -> None:
-        self._context = context
-        self._name = name
-        self._segment = segment
-        self._ending = ending
-        self._lost = lost
-        self._contained = covered
-        self._gaps = gaps
-        self._on_repaired = on_repaired
+    context: LogContext
+    name: TopicPartition
+    segment: Segment
+    ending: _ValidEnd
+    lost: Gap | None
+    contained: Sequence[Segment]
+    gaps: GapTracker
+    on_repaired: OnRepaired
+
+    def __post_init__(self) -> None:
+        segment = self.segment
         self._directory = segment.directory
-        self._staged = context.indexes.unsettled(segment)
+        self._staged = self.context.indexes.unsettled(segment)
         self._inode = os.stat(segment.handle.path).st_ino
-        self._torn = ending.position < segment.size_bytes
+        self._torn = self.ending.position < segment.size_bytes
 
     def run(self) -> Callable[[], None]:
         """Quarantine duplicate segments, save the gaps and truncate a torn tail. Return a function that applies the
         repair on the event loop. After CorruptFile, DiskFull or OSError the repair can be retried."""
-        for duplicate in self._contained:
+        for duplicate in self.contained:
             for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
                 if path_exists(path := duplicate.path(suffix)):
-                    self._context.set_aside.move(self._name, path)
-        self._gaps.keep()
+                    self.context.set_aside.move(self.name, path)
+        self.gaps.keep()
         if not self._torn:
             return partial(self._apply, None, None)
-        rebuilt = self._context.remake(self._segment, self._ending.position)
+        rebuilt = self.context.remake(self.segment, self.ending.position)
         try:
             cut = self._truncate()
         except BaseException:
@@ -274,30 +267,30 @@ class _SegmentRepair:
         return partial(self._apply, rebuilt, cut)
 
     def _truncate(self) -> Truncation | None:
-        ending, context = self._ending, self._context
+        ending, context = self.ending, self.context
         position, end, reason = ending.position, ending.next_offset, ending.reason
         cut = truncate_segment(
-            context.set_aside, context.disk, self._name, self._segment, position, end, reason, inode=self._inode
+            context.set_aside, context.disk, self.name, self.segment, position, end, reason, inode=self._inode
         )
-        fields = {"partition": str(self._name), "base": self._segment.base, "position": position}
+        fields = {"partition": str(self.name), "base": self.segment.base, "position": position}
         log.warning(
             "truncated a segment and moved the removed bytes to the set-aside directory: %s", reason, extra=fields
         )
         return cut
 
     def _apply(self, rebuilt: RebuiltIndexes | None, cut: Truncation | None) -> None:
-        segment = self._segment
+        segment = self.segment
         if segment.gone or segment.directory != self._directory:
             if rebuilt is not None:
                 rebuilt.files.discard()
             return
         if rebuilt is not None:
-            segment.size_bytes = self._ending.position
+            segment.size_bytes = self.ending.position
             segment.hints.clear()
             segment.view = segment.largest = None
         segment.checked = True
         if rebuilt is not None:
-            self._context.indexes.take(rebuilt)
+            self.context.indexes.take(rebuilt)
         elif self._staged is not None:
             self._staged.put()
-        self._on_repaired(cut, self._lost)
+        self.on_repaired(cut, self.lost)

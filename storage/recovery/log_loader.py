@@ -101,26 +101,28 @@ class PartitionCheckpoints:
     cleaned_to: int | None = None
 
 
-def load_log(
-    context: LogContext,
-    directory: Path,
-    name: TopicPartition,
-    topic_id: Uuid,
-    settings: TopicSettings,
-    checkpoints: PartitionCheckpoints,
-    meter: LoadProgressMeter | None = None,
-) -> LoadedLog:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionToLoad:
+    """A partition directory and the inputs needed to load it."""
+
+    name: TopicPartition
+    topic_id: Uuid
+    directory: Path
+    settings: TopicSettings
+    given: PartitionCheckpoints
+
+
+def load_log(context: LogContext, partition: PartitionToLoad, meter: LoadProgressMeter | None = None) -> LoadedLog:
     """Load one partition. Corrupt files are repaired or quarantined. Safe in any thread, because it does not use the
     descriptor or index cache. Raises OSError, and StartRefused for an unknown message format."""
+    directory, checkpoints = partition.directory, partition.given
     try:
         check_formats(directory, None if checkpoints.clean else checkpoints.recovery_point)
-        return _Loader(
-            context, directory, name, topic_id, settings, checkpoints, meter or LoadProgressMeter(directory, 1)
-        ).load()
+        return _Loader(context, partition, meter or LoadProgressMeter(directory, 1)).load()
     except UnknownFormat as error:
         raise StartRefused(
-            f"cannot open partition {name}: {error}. The file was not changed. Upgrade tierd, or move {directory} "
-            "out of the data directory"
+            f"cannot open partition {partition.name}: {error}. The file was not changed. Upgrade tierd, or move "
+            f"{directory} out of the data directory"
         ) from error
 
 
@@ -135,28 +137,19 @@ def estimate_recovery(directory: Path, checkpoints: PartitionCheckpoints) -> tup
 
 
 class _Loader:
-    def __init__(
-        self,
-        context: LogContext,
-        directory: Path,
-        name: TopicPartition,
-        topic_id: Uuid,
-        settings: TopicSettings,
-        given: PartitionCheckpoints,
-        meter: LoadProgressMeter,
-    ) -> None:
+    def __init__(self, context: LogContext, partition: PartitionToLoad, meter: LoadProgressMeter) -> None:
         self._context = context
         self._disk = context.disk
-        self._directory = directory
-        self._name = name
-        self._settings = settings
-        self._checkpoints = given
+        self._directory = partition.directory
+        self._name = partition.name
+        self._settings = partition.settings
+        self._checkpoints = partition.given
         self._meter = meter
         self._now_ms = context.clock.now_ms()
         self._active_epoch: int | None = None
         """The leader epoch of the active segment's last batch, if `_open_active` has read it."""
-        self._gaps = context.set_aside.gap_file(name, topic_id, directory)
-        self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
+        self._gaps = context.set_aside.gap_file(partition.name, partition.topic_id, partition.directory)
+        self._txn_inventory = context.set_aside.txn_listed(partition.name, partition.topic_id)
 
     def load(self) -> LoadedLog:
         files = clean_up_leftovers(self._directory, self._disk)
@@ -565,17 +558,6 @@ class _Loader:
 LOAD_THREADS = 4
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionToLoad:
-    """A partition directory and the inputs needed to load it."""
-
-    name: TopicPartition
-    topic_id: Uuid
-    directory: Path
-    settings: TopicSettings
-    given: PartitionCheckpoints
-
-
 def load_logs(context: LogContext, found: Sequence[PartitionToLoad], meter: LoadProgressMeter) -> list[LoadedLog]:
     """Load in parallel, since CRC checks and reads release the GIL. The first error cancels the rest and is raised."""
     for partition in found:
@@ -583,9 +565,7 @@ def load_logs(context: LogContext, found: Sequence[PartitionToLoad], meter: Load
     meter.begin()
 
     def load(partition: PartitionToLoad) -> LoadedLog:
-        loaded = load_log(
-            context, partition.directory, partition.name, partition.topic_id, partition.settings, partition.given, meter
-        )
+        loaded = load_log(context, partition, meter)
         meter.log_done()
         return loaded
 

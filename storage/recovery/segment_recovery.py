@@ -4,7 +4,8 @@ are authoritative: indexes, producer state and leader epochs are derived from th
 import logging
 import os
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
@@ -59,47 +60,33 @@ def truncate_segment(
     """
     path, size_bytes = segment.handle.path, segment.size_bytes
     kept = set_aside.cut(name, path, position, size_bytes)
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         if inode is not None and os.fstat(file.fd).st_ino != inode:
             raise CorruptFile(str(path), position, "the file was replaced before it could be truncated")
         file.truncate(position)
         disk.set_mtime(path, segment.append_ms)
         file.fsync()  # the flushed offset may be here, so bytes that reappear after a crash would not be checked
-    finally:
-        file.close()
     return None if kept is None else Truncation(segment.base, next_offset, position, size_bytes - position, reason)
 
 
+@dataclass
 class SegmentRecovery:
     """Scans the segments of one partition in order, and updates its producer state and leader epochs."""
 
-    def __init__(
-        self,
-        name: TopicPartition,
-        disk: Disk,
-        set_aside: Quarantine,
-        producers: ProducerStateManager,
-        lineage: LeaderEpochCache,
-        now_ms: int,
-        meter: LoadProgressMeter | None = None,
-        on_gap: Callable[[Gap], None] | None = None,
-        on_lost_end: Callable[[int], None] | None = None,
-    ) -> None:
-        """Both callbacks run before any truncation. *on_gap* gets the offsets lost between two segments, and
-        *on_lost_end* the end offset of valid batches that follow a corrupt one in the last segment."""
-        self._on_lost_end = on_lost_end
-        self._name = name
-        self._disk = disk
-        self._set_aside = set_aside
-        self._now_ms = now_ms
-        self._meter = meter
-        self._on_gap = on_gap
-        self.producers = producers
-        self.lineage = lineage
-        self.cuts: list[Truncation] = []
-        self.sparse = False
-        """Whether a recovered segment had holes in its offsets, which means that it was compacted."""
+    name: TopicPartition
+    disk: Disk
+    set_aside: Quarantine
+    producers: ProducerStateManager
+    lineage: LeaderEpochCache
+    now_ms: int
+    meter: LoadProgressMeter | None = None
+    on_gap: Callable[[Gap], None] | None = None
+    """Gets the offsets lost between two segments, before any truncation."""
+    on_lost_end: Callable[[int], None] | None = None
+    """Gets the end offset of valid batches that follow a corrupt one in the last segment, before any truncation."""
+    cuts: list[Truncation] = field(default_factory=list)
+    sparse: bool = False
+    """Whether a recovered segment had holes in its offsets, which means that it was compacted."""
 
     def replay(self, segment: Segment, start: int) -> None:
         """Apply the batches from offset *start* on to the producer state, without changing any file."""
@@ -108,7 +95,7 @@ class SegmentRecovery:
             if header.base_offset >= start:
                 self._apply(fd, position, header)
 
-        walk_segment(segment, on_batch, meter=self._meter)
+        walk_segment(segment, on_batch, meter=self.meter)
 
     def recover(self, segment: Segment, next_base: int | None, interval_bytes: int) -> int:
         """Truncate the segment after its last valid batch, rebuild its indexes, and return its end offset. The segment
@@ -128,20 +115,20 @@ class SegmentRecovery:
             if entry is not None:
                 aborted.append(entry)
 
-        scan = walk_segment(segment, on_batch, next_base, self._meter)
+        scan = walk_segment(segment, on_batch, next_base, self.meter)
         if next_base is not None and scan.next_offset < next_base:
             aborted += _aborts_in_lost_range(segment, scan.next_offset, next_base)
-        segment.activate(self._disk, builder, AbortedTransactions())
+        segment.activate(self.disk, builder, AbortedTransactions())
         if scan.good_bytes < segment.size_bytes:
-            if next_base is not None and scan.next_offset < next_base and self._on_gap is not None:
-                self._on_gap((scan.next_offset, next_base))
-            if next_base is None and self._on_lost_end is not None:
+            if next_base is not None and scan.next_offset < next_base and self.on_gap is not None:
+                self.on_gap((scan.next_offset, next_base))
+            if next_base is None and self.on_lost_end is not None:
                 end = _end_after_corruption(segment, scan.good_bytes, scan.next_offset)
                 if end > scan.next_offset:
-                    self._on_lost_end(end)
+                    self.on_lost_end(end)
             reason = scan.problem.reason if scan.problem is not None else ""
             cut = truncate_segment(
-                self._set_aside, self._disk, self._name, segment, scan.good_bytes, scan.next_offset, reason
+                self.set_aside, self.disk, self.name, segment, scan.good_bytes, scan.next_offset, reason
             )
             segment.size_bytes = scan.good_bytes
             if cut is not None:
@@ -160,14 +147,14 @@ class SegmentRecovery:
 
     def _apply(self, fd: int, position: int, header: BatchHeader) -> CompletedTxn | None:
         batch = os.pread(fd, header.size_bytes, position) if header.control else b""
-        return apply_batch(self.producers, header, batch, self._now_ms)
+        return apply_batch(self.producers, header, batch, self.now_ms)
 
     def _rewrite_indexes(self, segment: Segment, aborted: list[AbortedEntry]) -> None:
         """Rewrite all index files from scratch, because their contents cannot be trusted."""
         if segment.has_txn_index:
-            self._disk.unlink(segment.path(Suffix.TXN_INDEX))
+            self.disk.unlink(segment.path(Suffix.TXN_INDEX))
         segment.set_aborted(aborted)
-        segment.write_indexes(self._disk, trim=True, anew=True)
+        segment.write_indexes(self.disk, trim=True, anew=True)
 
 
 def _end_after_corruption(segment: Segment, position: int, next_offset: int) -> int:

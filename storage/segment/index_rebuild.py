@@ -3,6 +3,7 @@
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -159,10 +160,8 @@ def stage_files(disk: Disk, segment: Segment, contents: Mapping[Suffix, bytes]) 
 
 def _discard(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
-        try:
+        with suppress(FileNotFoundError):
             disk.unlink(_temporary_path(path))
-        except FileNotFoundError:
-            continue
 
 
 def _temporary_path(path: Path) -> Path:

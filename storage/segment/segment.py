@@ -8,6 +8,8 @@ import os
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
@@ -125,11 +127,8 @@ class Segment:
             (Suffix.INDEX, preallocated_index_bytes(index_bytes, OFFSET_ENTRY_BYTES)),
             (Suffix.TIME_INDEX, preallocated_index_bytes(index_bytes, TIME_ENTRY_BYTES)),
         ):
-            file = disk.open(self.path(suffix), create=True)
-            try:
+            with closing(disk.open(self.path(suffix), create=True)) as file:
                 file.truncate(size_bytes)
-            finally:
-                file.close()
         self.hidden_ms = NO_TIMESTAMP
         self.activate(disk, IndexBuilder(self.base), AbortedTransactions())
 
@@ -137,11 +136,8 @@ class Segment:
         """Preallocate the trimmed index files of a segment that becomes active again."""
         for suffix, entry_bytes in ((Suffix.INDEX, OFFSET_ENTRY_BYTES), (Suffix.TIME_INDEX, TIME_ENTRY_BYTES)):
             path = self.path(suffix)
-            file = disk.open(path)
-            try:
+            with closing(disk.open(path)) as file:
                 file.truncate(max(path.stat().st_size, preallocated_index_bytes(index_bytes, entry_bytes)))
-            finally:
-                file.close()
 
     def activate(self, disk: Disk, builder: IndexBuilder, aborted: AbortedTransactions) -> None:
         """Make this the active segment. *aborted* is the content of its `.txnindex`. It is loaded up front, because a
@@ -216,25 +212,19 @@ class Segment:
     ) -> None:
         if not trim and entries.written == len(entries):
             return
-        file = disk.open(self.path(suffix), create=True)
-        try:
+        with closing(disk.open(self.path(suffix), create=True)) as file:
             if entries.written < len(entries):
                 file.pwrite(entries.to_bytes(entries.written), entries.written * entry_bytes)
                 entries.written = len(entries)
             if trim:
                 file.truncate(entries.size_bytes)
-        finally:
-            file.close()
 
     def _write_txn_index(self, disk: Disk) -> None:
         entries = self.aborted
         if entries is None or self._txn_written >= len(entries):
             return
-        file = disk.open(self.path(Suffix.TXN_INDEX), create=True)
-        try:
+        with closing(disk.open(self.path(Suffix.TXN_INDEX), create=True)) as file:
             file.pwrite(entries.to_bytes(self._txn_written), self._txn_written * TXN_ENTRY_BYTES)
-        finally:
-            file.close()
         self._txn_written = len(entries)
 
     def seal(self, disk: Disk) -> None:
@@ -274,14 +264,12 @@ class Segment:
         self.has_txn_index = bool(entries)
 
 
+@dataclass(slots=True, eq=False)
 class SegmentIndexes:
     """The offset index and time index of a segment in memory."""
 
-    __slots__ = ("offsets", "times")
-
-    def __init__(self, offsets: OffsetEntries, times: TimeEntries) -> None:
-        self.offsets = offsets
-        self.times = times
+    offsets: OffsetEntries
+    times: TimeEntries
 
     @property
     def size_bytes(self) -> int:
@@ -347,10 +335,8 @@ def remove_files(segment: Segment, disk: Disk) -> None:
     """Delete the files that `create_files` has created, if they exist."""
     segment.handle.drop()
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
-        try:
+        with suppress(FileNotFoundError):
             disk.unlink(segment.path(suffix))
-        except FileNotFoundError:
-            continue
 
 
 # --- The in-memory form of a segment's `.txnindex`, at 32 bytes per aborted transaction.

@@ -170,25 +170,18 @@ class DelayedFileDeleter:
     def throw(self, segments: Iterable[Segment], delay_ms: int) -> None:
         """Rename the files of *segments*, oldest first, so that a crash leaves no hole: the journals of ext4, XFS and
         btrfs preserve the order of renames within a directory. Raises OSError."""
-        due_ms = self._clock.monotonic_ms() + delay_ms
         for segment in segments:
-            for path in segment.files():
-                self._mark(path, due_ms)
+            self.throw_files(segment.files(), delay_ms)
             segment.handle.drop()
 
     def throw_files(self, paths: Iterable[Path], delay_ms: int) -> None:
         """Rename *paths* in order, skipping those that do not exist. Raises OSError."""
         due_ms = self._clock.monotonic_ms() + delay_ms
         for path in paths:
-            self._mark(path, due_ms)
-
-    def _mark(self, path: Path, due_ms: int) -> None:
-        marked = path.with_name(path.name + Mark.DELETED)
-        try:
-            self._disk.replace(path, marked)
-        except FileNotFoundError:
-            return  # not every segment has every file
-        self._waiting.append((due_ms, marked))
+            marked = path.with_name(path.name + Mark.DELETED)
+            with suppress(FileNotFoundError):  # not every segment has every file
+                self._disk.replace(path, marked)
+                self._waiting.append((due_ms, marked))
 
     def empty(self, *, all_of_it: bool = False) -> int:
         """Unlink the files whose delay has passed, and return their number."""

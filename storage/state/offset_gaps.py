@@ -11,7 +11,7 @@ import json
 import logging
 import threading
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,7 +33,7 @@ Gap = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class RecordedGaps:
-    """The contents of a gap file."""
+    """The contents of a gap file. The field names are stored."""
 
     found: tuple[Gap, ...] = ()
     """Gaps that have not been compared with the bucket yet."""
@@ -172,14 +172,7 @@ def _locate_copy(directory: Path, topic_id: Uuid) -> Path:
 
 
 def _write_gaps(disk: Disk, path: Path, stored: _StoredGaps) -> None:
-    document = {
-        "revision": stored.revision,
-        "found": stored.gaps.found,
-        "lost": stored.gaps.lost,
-        "reserved_end": stored.gaps.reserved_end,
-        "accepted": stored.gaps.accepted,
-        "undecided": stored.gaps.undecided,
-    }
+    document = {"revision": stored.revision, **asdict(stored.gaps)}
     write_atomically(disk, path, json.dumps(document).encode())
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kit.checkers.file_formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.batch_cleaner import RetainedRecords, locate_retained_records, parse_raw_records
+from tierd.storage.compaction.batch_cleaner import RetainedRecords, parse_raw_records, records_at
 from tierd.storage.format.records import Record, encode_records
 
 T0 = 1_700_000_000_000
@@ -35,7 +35,7 @@ def test_retained_records_are_located_and_copied(
     payload = encode_records(records, 0, T0)
     numbers = [number for number in range(len(records)) if rng.random() < share]
     everything = parse_raw_records(payload, len(records), "")
-    kept = locate_retained_records(payload, len(records), numbers, "")
+    kept = RetainedRecords.of(records_at(payload, numbers, ""))
     assert kept == RetainedRecords.of([everything[number] for number in numbers])
     wanted = [records[number] for number in numbers]
     assert kept.copy(payload) == encode_records(wanted, 0, T0)
@@ -49,7 +49,7 @@ def test_mutated_payload_raises_corrupt_file_or_stays_in_bounds(size: int) -> No
     numbers = list(range(0, 60, 3))
     for broken in mutations(encode_records(records, 0, T0), 1500):
         try:
-            kept = locate_retained_records(broken, 60, numbers, "here")
+            kept = RetainedRecords.of(records_at(broken, numbers, "here"))
         except CorruptFile:
             continue
         assert len(kept.times) == len(numbers)

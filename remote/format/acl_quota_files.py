@@ -8,16 +8,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import zstandard
-
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
 from tierd.remote.format.documents import (
     MAX_ROWS_PER_LINE,
     VERSION,
-    check_version,
-    describe_parse_error,
-    read_lines,
+    parsing_lines,
     write_lines,
 )
 
@@ -60,8 +56,8 @@ def _to_lines(file: AccessFile) -> Iterator[object]:
 
 def parse_access(raw: bytes, where: str) -> AccessFile:
     """Parse a backup of the ACLs and quotas. Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
-    try:
-        head, rows = parse_tables(raw, where, {"acls": _parse_acls, "quotas": _parse_quotas})
+    with parsing_lines(raw, where, "a backup of ACLs and quotas") as (head, lines):
+        rows = parse_tables(lines, where, {"acls": _parse_acls, "quotas": _parse_quotas})
         return AccessFile(
             taken_ms=int(head["taken_ms"]),
             enforced=bool(head["enforced"]),
@@ -70,8 +66,6 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
             quotas=tuple(rows["quotas"]),
             revision=int(head.get("revision", 0)),
         )
-    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a backup of ACLs and quotas: {describe_parse_error(error)}") from error
 
 
 def _parse_acls(rows: Any) -> list[AclRow]:
@@ -98,22 +92,16 @@ def encode_tables(tables: Mapping[str, Sequence[object]]) -> Iterator[object]:
 
 
 def parse_tables(
-    raw: bytes, where: str, parsers: Mapping[str, Callable[[Any], Iterable[Any]]]
-) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-    """Return the header and each table's rows. *parsers* convert the rows of one line.
-
-    Raises NewerFormat, CorruptFile, and the errors that `describe_parse_error` describes.
-    """
+    lines: Iterator[dict[str, Any]], where: str, parsers: Mapping[str, Callable[[Any], Iterable[Any]]]
+) -> dict[str, list[Any]]:
+    """Return each table's rows, within `parsing_lines`. *parsers* convert the rows of one line."""
     tables: dict[str, list[Any]] = {name: [] for name in parsers}
-    lines = read_lines(raw, where)
-    header = next(lines)
-    check_version(header["version"], where)
     for line in lines:
         if "rows" in line:
             count = sum(map(len, tables.values()))
             if line["rows"] != count or next(lines, None) is not None:
                 raise CorruptFile(where, 0, f"found {counted(count, 'row')}, expected {line['rows']!r}")
-            return header, tables
+            return tables
         for name, parse in parsers.items():
             tables[name] += parse(line.get(name, []))
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")

@@ -7,7 +7,7 @@ from functools import cached_property
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import ClaimLost, ClaimMissing, EpochTaken, NotFound, PreconditionFailed, WrongBucket
+from tierd.remote.errors import ClaimLost, ClaimMissing, EpochTaken, PreconditionFailed, WrongBucket
 from tierd.remote.features.server import describe_backend
 from tierd.remote.format.documents import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, OwnerKey, WalPosition
@@ -145,10 +145,7 @@ def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None
 
 def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
     """Return the claim (fencing record) on *epoch* from the bucket, or None if there is none."""
-    try:
-        return CLAIM.get(store, keys.owner(epoch))[0]
-    except NotFound:
-        return None
+    return CLAIM.now(store, keys.owner(epoch))[0]
 
 
 def read_newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
@@ -246,10 +243,7 @@ CUT_RECORD = DocumentCodec(CutRecord)
 
 def read_cut_record(store: ObjectStore, keys: Keys) -> CutRecord | None:
     """Raises CorruptFile, NewerFormat, RemoteUnavailable."""
-    try:
-        return CUT_RECORD.get(store, keys.cut_record)[0]
-    except NotFound:
-        return None
+    return CUT_RECORD.now(store, keys.cut_record)[0]
 
 
 # --- A random id for each bucket prefix. The state directory stores it too, so a mismatch reveals a wrong bucket.
@@ -268,10 +262,7 @@ ARCHIVE = DocumentCodec(Archive)
 
 def read_archive(store: ObjectStore, keys: Keys) -> Archive | None:
     """Read `tierd/archive.json`. Return None if it is missing: the prefix is new, or was written by Aiven's plugin."""
-    try:
-        return ARCHIVE.get(store, keys.archive)[0]
-    except NotFound:
-        return None
+    return ARCHIVE.now(store, keys.archive)[0]
 
 
 def create_archive(store: ObjectStore, keys: Keys, archive: Archive) -> Archive:

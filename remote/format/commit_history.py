@@ -7,15 +7,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple, dataclass
 from typing import Any, Final, NamedTuple
 
-import zstandard
-
 from tierd.base.errors import CorruptFile
 from tierd.remote.format.documents import (
     MAX_ROWS_PER_LINE,
     VERSION,
-    check_version,
-    describe_parse_error,
-    read_lines,
+    parsing_lines,
     write_lines,
 )
 
@@ -117,10 +113,7 @@ def _to_lines(file: CommitFile) -> Iterator[dict[str, object]]:
 
 def parse_commit_file(raw: bytes, where: str) -> CommitFile:
     """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
-    try:
-        lines = read_lines(raw, where)
-        header = next(lines)
-        check_version(header["version"], where)
+    with parsing_lines(raw, where, "a file of offset commits") as (header, lines):
         points = [CommitPoint(int(number), _parse_position(at), int(ms)) for number, at, ms in header["points"]]
         entries = [_parse_entry(*row) for line in lines for row in line["entries"]]
         ranges, taken = [], 0
@@ -131,8 +124,6 @@ def parse_commit_file(raw: bytes, where: str) -> CommitFile:
                 raise ValueError("a range is empty")
             ranges.append(CommitRange(int(partition), start, stop, entries[taken : taken + count]))
             taken += count
-    except (StopIteration, KeyError, ValueError, TypeError, OverflowError, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a file of offset commits: {describe_parse_error(error)}") from error
     if taken != len(entries):
         raise CorruptFile(where, 0, f"it has {len(entries)} entries, but its header counts {taken}")
     return CommitFile(points, ranges)

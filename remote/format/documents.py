@@ -4,6 +4,7 @@ import io
 import json
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, cast
@@ -127,7 +128,7 @@ class DocumentCodec[T]:
         info, raw = store.get_with_info(key)
         return self.parse(raw, key), info.etag
 
-    def now(self, store: ObjectStore, key: str, on_rotten: OnCorrupt | None) -> tuple[T | None, str | None]:
+    def now(self, store: ObjectStore, key: str, on_rotten: OnCorrupt | None = None) -> tuple[T | None, str | None]:
         """Return the current document and its ETag, or (None, None) if the object does not exist.
 
         For a corrupt object, call *on_rotten* and return (None, ETag), or raise CorruptFile if *on_rotten* is None.
@@ -231,11 +232,22 @@ def _check_plain_size(plain_bytes: int, max_bytes: int, where: str) -> None:
         raise LimitExceeded(where, f"{describe_excess(max_bytes)} without compression")
 
 
-def describe_parse_error(error: Exception) -> str:
-    """Describe an error from `read_lines`, or from reading the fields of its objects."""
-    if isinstance(error, StopIteration):
-        return "it is empty"
-    return "it is not valid zstd data" if isinstance(error, zstandard.ZstdError) else repr(error)
+@contextmanager
+def parsing_lines(raw: bytes, where: str, what: str) -> Iterator[tuple[dict[str, Any], Iterator[dict[str, Any]]]]:
+    """Yield the header, whose version is checked, and the other lines of a file that should be *what*.
+
+    Raise NewerFormat, or CorruptFile if a line is invalid or the block fails to read its fields.
+    """
+    try:
+        lines = read_lines(raw, where)
+        if (header := next(lines, None)) is None:
+            raise CorruptFile(where, 0, f"not {what}: it is empty")
+        check_version(header["version"], where)
+        yield header, lines
+    except zstandard.ZstdError as error:
+        raise CorruptFile(where, 0, f"not {what}: it is not valid zstd data") from error
+    except (ValueError, OverflowError, KeyError, TypeError) as error:
+        raise CorruptFile(where, 0, f"not {what}: {error!r}") from error
 
 
 # --- Retries a read whose result cannot be parsed. Data may be corrupted in transit, and not every response has a CRC.

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-import zstandard
-
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, list_some, printable
@@ -16,8 +14,7 @@ from tierd.remote.format.documents import (
     MAX_ROWS_PER_LINE,
     VERSION,
     NewerFormat,
-    check_version,
-    describe_parse_error,
+    parsing_lines,
     read_lines,
     retry_if_corrupt,
     write_lines,
@@ -125,10 +122,7 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
 
     Raise NewerFormat, or CorruptFile if the file is invalid or truncated.
     """
-    try:
-        lines = read_lines(raw, where)
-        head = next(lines)
-        check_version(head["version"], where)
+    with parsing_lines(raw, where, "a backup of group offsets") as (head, lines):
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
         log_ends = _parse_offsets(head.get("log_ends") or {})
         log_starts = _parse_offsets(head.get("log_starts") or {})
@@ -144,8 +138,6 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
             rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
-    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a backup of group offsets: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
@@ -291,17 +283,14 @@ class KafkaGroupFile:
 
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
     imported = None if file.imported is None else [[number, *at] for number, at in sorted(file.imported.items())]
-    optional: dict[str, object] = {}
-    if file.offsets.requested_ms is not None:
-        optional["requested_ms"] = file.offsets.requested_ms
-    if file.end_offsets is not None:
-        optional["end_offsets"] = {str(key): row for key, row in file.end_offsets.items()}
-    if file.ends_requested_ms is not None:
-        optional["ends_requested_ms"] = file.ends_requested_ms
-    if file.inventory is not None:
-        optional["inventory"] = encode_inventory(file.inventory)
-    if file.by_copy:
-        optional["by_copy"] = True
+    fields = {
+        "requested_ms": file.offsets.requested_ms,
+        "end_offsets": None if file.end_offsets is None else {str(key): row for key, row in file.end_offsets.items()},
+        "ends_requested_ms": file.ends_requested_ms,
+        "inventory": None if file.inventory is None else encode_inventory(file.inventory),
+        "by_copy": file.by_copy or None,
+    }
+    optional = {name: value for name, value in fields.items() if value is not None}
     return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **optional))
 
 

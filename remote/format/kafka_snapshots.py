@@ -10,7 +10,6 @@ from enum import StrEnum
 from functools import partial
 from typing import Any
 
-import zstandard
 from pydantic import TypeAdapter
 
 from tierd.base.errors import CorruptFile
@@ -25,9 +24,7 @@ from tierd.remote.format.documents import (
     DocumentCodec,
     Id,
     NewerFormat,
-    check_version,
-    describe_parse_error,
-    read_lines,
+    parsing_lines,
     retry_if_corrupt,
     write_lines,
 )
@@ -209,10 +206,7 @@ def encode_kafka_topics(file: KafkaTopicFile) -> bytes:
 
 def parse_kafka_topics(raw: bytes, where: str) -> KafkaTopicFile:
     """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
-    try:
-        lines = read_lines(raw, where)
-        head = next(lines)
-        check_version(head["version"], where)
+    with parsing_lines(raw, where, "a file of topic settings") as (head, lines):
         taken_ms, topics = int(head["taken_ms"]), list[KafkaTopicSettings]()
         for line in lines:
             if "topic" not in line:
@@ -220,8 +214,6 @@ def parse_kafka_topics(raw: bytes, where: str) -> KafkaTopicFile:
                     raise CorruptFile(where, 0, f"found {counted(len(topics), 'topic')}, expected {line['topics']!r}")
                 return KafkaTopicFile(taken_ms, tuple(topics))
             topics.append(_CODEC.validate(line, where))
-    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a file of topic settings: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
@@ -303,12 +295,10 @@ def _to_lines(file: KafkaAccessFile) -> Iterator[object]:
 def parse_kafka_access(raw: bytes, where: str) -> KafkaAccessFile:
     """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
     parsers = {name: partial(codec.validate, where=where) for name, codec in _ROW_CODECS.items()}
-    try:
-        head, rows = parse_tables(raw, where, parsers)
+    with parsing_lines(raw, where, "a snapshot of ACLs and quotas") as (head, lines):
+        rows = parse_tables(lines, where, parsers)
         tables = {name: _to_table(head[name], found) for name, found in rows.items()}
         return KafkaAccessFile(taken_ms=int(head["taken_ms"]), needs_login=bool(head.get("needs_login")), **tables)
-    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a snapshot of ACLs and quotas: {describe_parse_error(error)}") from error
 
 
 def _to_table(header: Mapping[str, Any], rows: list[Any]) -> AccessTable[Any]:

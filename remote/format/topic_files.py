@@ -8,7 +8,7 @@ from itertools import count
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
+from tierd.remote.errors import ClaimLost, PreconditionFailed
 from tierd.remote.format.documents import DocumentCodec, Id, OnCorrupt
 from tierd.remote.object_keys import Keys, TopicFileKey, TopicIdsKey
 from tierd.remote.store import ObjectStore
@@ -52,10 +52,7 @@ TOPIC = DocumentCodec(TopicFile)
 
 def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> TopicFile | None:
     """Return the topic's settings and partition count from the bucket, or None if it has no topic file."""
-    try:
-        return TOPIC.get(store, keys.topic_file(topic, topic_id))[0]
-    except NotFound:
-        return None
+    return TOPIC.now(store, keys.topic_file(topic, topic_id))[0]
 
 
 class NewerTopicFile(ClaimLost):

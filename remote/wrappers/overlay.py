@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.errors import NotFound, check_read
 from tierd.remote.store import PIECE_BYTES, ObjectInfo, ObjectStore
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 
@@ -63,7 +63,7 @@ class OverlayStore(ReadOnlyStore):
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         if (found := self._find(key)) is None:
             return self.plain.get(key, start, stop, if_match=if_match)
-        _check_request(found.info, start, if_match)
+        check_read(key, found.info.etag, found.info.size, start, if_match)
         return b"".join(_read_pieces(found, start or 0, stop))
 
     def pieces[T](
@@ -71,7 +71,7 @@ class OverlayStore(ReadOnlyStore):
     ) -> T:
         if (found := self._find(key)) is None:
             return self.plain.pieces(key, start, stop, use, if_match=if_match)
-        _check_request(found.info, start, if_match)
+        check_read(key, found.info.etag, found.info.size, start, if_match)
         return use(_read_pieces(found, start, stop))
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
@@ -112,13 +112,6 @@ def find_local_file(store: ObjectStore, key: str) -> Path | None:
     if isinstance(store, OverlayStore) and (found := store.objects.get(key)) is not None:
         return found.content if isinstance(found.content, Path) else None
     return find_local_file(store.plain, key) if isinstance(store, ReadOnlyStore) else None
-
-
-def _check_request(info: ObjectInfo, start: int | None, if_match: str | None) -> None:
-    if if_match and if_match != info.etag:
-        raise PreconditionFailed(info.key, f"the object does not have ETag {if_match}")
-    if start is not None and start >= info.size:
-        raise RequestRefused(info.key, "InvalidRange", f"position {start} is beyond the object's {info.size} bytes")
 
 
 def _read_pieces(item: LocalObject, start: int, stop: int | None) -> Iterator[bytes]:

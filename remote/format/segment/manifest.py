@@ -9,6 +9,7 @@ import json
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -28,7 +29,7 @@ from tierd.remote.store import ByteRange
 # --- The `.indexes` object, which is the concatenation of a segment's index files (see LAYOUT.md).
 # The order is offset, timestamp, producerSnapshot and leaderEpoch, then transaction if the segment has aborted
 # transactions.
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class IndexFiles:
     """The exact contents of a segment's trimmed index files, producer snapshot and leader epoch checkpoint."""
 
@@ -42,7 +43,7 @@ class IndexFiles:
     """None when the segment has no `.txnindex`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class IndexLayout:
     """The byte range of each index file within the object."""
 
@@ -68,18 +69,8 @@ def join_indexes(files: IndexFiles, store: Callable[[bytes], bytes] = lambda par
     bodies = [store(raw) for raw in (files.offset, files.timestamp, files.producer_snapshot, files.leader_epoch)]
     if files.transaction is not None:
         bodies.append(store(files.transaction))
-    ranges = []
-    position = 0
-    for body in bodies:
-        ranges.append(ByteRange(position, position + len(body)))
-        position += len(body)
-    return b"".join(bodies), IndexLayout(
-        offset=ranges[0],
-        timestamp=ranges[1],
-        producer_snapshot=ranges[2],
-        leader_epoch=ranges[3],
-        transaction=ranges[4] if files.transaction is not None else None,
-    )
+    ranges = [ByteRange(*ends) for ends in pairwise(accumulate(map(len, bodies), initial=0))]
+    return b"".join(bodies), IndexLayout(*ranges)
 
 
 def split_indexes(raw: bytes, layout: IndexLayout, where: str) -> IndexFiles:
@@ -88,14 +79,7 @@ def split_indexes(raw: bytes, layout: IndexLayout, where: str) -> IndexFiles:
         raise CorruptFile(
             where, len(raw), f"the object is truncated: the manifest lists {layout.size_bytes} bytes of indexes"
         )
-    offset, timestamp, snapshot, epochs, *transaction = (raw[part.start : part.stop] for part in layout.parts())
-    return IndexFiles(
-        offset=offset,
-        timestamp=timestamp,
-        producer_snapshot=snapshot,
-        leader_epoch=epochs,
-        transaction=transaction[0] if transaction else None,
-    )
+    return IndexFiles(*(raw[part.start : part.stop] for part in layout.parts()))
 
 
 # --- The manifest's fields and its encoding.

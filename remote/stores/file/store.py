@@ -12,7 +12,7 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -122,9 +122,12 @@ class FileStore(DirectoryStore):
         self._folders.data(key)
         self._folders.check_there()
         with map_os_errors(key):
-            return create_upload(
-                self._folders, self.name, key, metadata or {}, part_bytes, started_ms=self._clock.now_ms()
-            )
+            folder = self._folders.uploads / secrets.token_hex(12)
+            self._folders.make_folder(folder)
+            info = {"key": key, "started_ms": self._clock.now_ms()}
+            self._folders.disk.write_new(folder / "info.json", json.dumps(info).encode())
+            self._folders.disk.open(folder / "data", create=True).close()
+        return FileUpload(self, folder, key, metadata or {}, part_bytes)
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         path = self._existing_path(key)
@@ -247,8 +250,13 @@ class FileStore(DirectoryStore):
         return DeleteOutcome(key, None)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        """An upload whose creation was interrupted by a crash has no key and is skipped."""
         with map_os_errors(prefix):
-            yield from find_uploads(self._folders, prefix)
+            for folder in sorted(self._folders.uploads.iterdir()) if is_directory(self._folders.uploads) else ():
+                with suppress(FileNotFoundError, CorruptFile, ValueError, KeyError):
+                    info = parse_json(read_file(folder / "info.json", MAX_META_BYTES), folder.name)
+                    if info["key"].startswith(prefix):
+                        yield UploadInfo(info["key"], folder.name, int(info["started_ms"]))
 
     def abort_upload(self, key: str, upload_id: str) -> None:
         with map_os_errors(key):
@@ -339,36 +347,6 @@ def _is_tierd_folder(folder: str) -> bool:
 
 
 # --- Multipart uploads in a `file:` bucket. The parts are written into one file in `.tierd-meta/uploads/<id>/`.
-CommitObject = Callable[[str, Path, int, Mapping[str, str]], ObjectInfo]
-"""Turns a durable file into an object: `FileStore.name`."""
-
-
-def create_upload(
-    folders: BucketDirectory,
-    name: CommitObject,
-    key: str,
-    metadata: Mapping[str, str],
-    part_bytes: int,
-    *,
-    started_ms: int,
-) -> FileUpload:
-    folder = folders.uploads / secrets.token_hex(12)
-    folders.make_folder(folder)
-    info = {"key": key, "started_ms": started_ms}
-    folders.disk.write_new(folder / "info.json", json.dumps(info).encode())
-    folders.disk.open(folder / "data", create=True).close()
-    return FileUpload(folders, name, folder, key, metadata, part_bytes)
-
-
-def find_uploads(folders: BucketDirectory, prefix: str) -> Iterator[UploadInfo]:
-    """Yield the uploads in progress. One whose creation was interrupted by a crash has no key and is skipped."""
-    if not is_directory(folders.uploads):
-        return
-    for folder in sorted(folders.uploads.iterdir()):
-        with suppress(FileNotFoundError, CorruptFile, ValueError, KeyError):
-            info = parse_json(read_file(folder / "info.json", MAX_META_BYTES), folder.name)
-            if info["key"].startswith(prefix):
-                yield UploadInfo(info["key"], folder.name, int(info["started_ms"]))
 
 
 def remove_upload(folders: BucketDirectory, upload_id: str) -> None:
@@ -385,19 +363,11 @@ def remove_upload(folders: BucketDirectory, upload_id: str) -> None:
 class FileUpload:
     """Writes each part at position `(number - 1) * part_bytes` of one file, and renames that file on completion."""
 
-    def __init__(
-        self,
-        folders: BucketDirectory,
-        name: CommitObject,
-        folder: Path,
-        key: str,
-        metadata: Mapping[str, str],
-        part_bytes: int,
-    ) -> None:
+    def __init__(self, store: FileStore, folder: Path, key: str, metadata: Mapping[str, str], part_bytes: int) -> None:
         self.key = key
         self.upload_id = folder.name
-        self._folders = folders
-        self._commit = name
+        self._store = store
+        self._folders = store._folders
         self._file = folder / "data"
         self._metadata = metadata
         self._part_bytes = part_bytes
@@ -432,17 +402,14 @@ class FileUpload:
                 self._truncate_and_sync(sum(size for _, size in parts))
             except FileNotFoundError as error:
                 raise NotFound(f"{self.key} (upload {self.upload_id})") from error
-            self._done = self._commit(self.key, self._file, crc.combine_all(parts), self._metadata)
+            self._done = self._store.name(self.key, self._file, crc.combine_all(parts), self._metadata)
             remove_upload(self._folders, self.upload_id)
         return self._done
 
     def _truncate_and_sync(self, size: int) -> None:
-        file = self._folders.disk.open(self._file)
-        try:
+        with closing(self._folders.disk.open(self._file)) as file:
             file.truncate(size)  # an earlier version of the last part may have been longer
             file.fsync()
-        finally:
-            file.close()
 
     def abort(self) -> None:
         with map_os_errors(self.key):

@@ -8,7 +8,7 @@ import socket
 import struct
 import threading
 from collections.abc import Buffer, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -87,21 +87,17 @@ class Watchdog:
     _thread: threading.Thread | None = None
     _closed: bool = False
 
-    @contextmanager
-    def request(self, size_bytes: int, *, may_be_quiet: bool = False) -> Iterator[None]:
+    def request(self, size_bytes: int, *, may_be_quiet: bool = False) -> AbstractContextManager[None]:
         """Watch this thread's request, whose body has *size_bytes*. Raise RequestTimedOut if it is aborted.
 
         *may_be_quiet* exempts it from the progress check, for operations during which the server sends only whitespace.
         """
         _THREAD.connection = None
-        with self._watch(size_bytes, may_be_quiet=may_be_quiet):
-            yield
+        return self._watch(size_bytes, may_be_quiet=may_be_quiet)
 
-    @contextmanager
-    def reading(self, size_bytes: int) -> Iterator[None]:
+    def reading(self, size_bytes: int) -> AbstractContextManager[None]:
         """Like `request`, for reading *size_bytes* of the response to this thread's last request."""
-        with self._watch(size_bytes, may_be_quiet=False):
-            yield
+        return self._watch(size_bytes, may_be_quiet=False)
 
     @contextmanager
     def _watch(self, size_bytes: int, *, may_be_quiet: bool) -> Iterator[None]:
@@ -258,12 +254,8 @@ class S3Body:
         self._limits = limits
         self._piece_bytes = SENT_PIECE_BYTES if limits is None else limits.upload_piece(SENT_PIECE_BYTES)
         self._view = memoryview(data).cast("B")
-        self._size_bytes = len(self._view)
+        self.size_bytes = len(self._view)
         self._position = 0
-
-    @property
-    def size_bytes(self) -> int:
-        return self._size_bytes
 
     def read(self, size: int = -1) -> memoryview | bytes:
         """Return the next piece regardless of *size*, or b"" at the end."""
@@ -281,7 +273,7 @@ class S3Body:
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         """Move the read position. botocore seeks to find the length, and to rewind for a retry."""
-        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}[whence]
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size_bytes}[whence]
         self._position = start + offset
         return self._position
 
@@ -294,7 +286,7 @@ class S3FileBody(S3Body):
         self.key = key
         self.source = source
         self._crc32c = crc32c
-        self._size_bytes = source.size_bytes
+        self.size_bytes = source.size_bytes
         self._pieces: Iterator[Buffer] = iter(())
 
     def _next_piece(self) -> memoryview:

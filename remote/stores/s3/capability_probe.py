@@ -441,7 +441,7 @@ def _upload(trial: _Trial, key: str, features: S3Features) -> S3Features:
             part = {"UploadId": upload.upload_id, "PartNumber": 1, **_WRONG_CRC}
             if not _rejects_corrupt_body(trial.s3, trial.s3.client.upload_part, key, **part):
                 features = replace(features, part_md5=True)
-                upload = S3Upload(trial.s3, trial.s3.retrier, key, upload.upload_id, None, features)
+                upload = S3Upload(trial.s3, key, upload.upload_id, None, features)
         upload.put_part(1, _BODY, crc32c=_CRC)
         upload.complete()
     except TierdError:

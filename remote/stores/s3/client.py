@@ -12,7 +12,7 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import boto3
@@ -232,15 +232,6 @@ _KEY_BYTES = 32
 _KINDS = {ObjectKind.LOG: "log", ObjectKind.INDEXES: "indexes", ObjectKind.MANIFEST: "manifest", WAL_SUFFIX: "wal"}
 
 
-class _Shape(Protocol):
-    members: Mapping[str, Any]
-
-
-class _Operation(Protocol):
-    name: str
-    input_shape: _Shape
-
-
 class RequestDefaults:
     """A botocore `provide-client-params` handler. Thread-safe. Raises UsageError for an invalid SSE-C key."""
 
@@ -253,7 +244,7 @@ class RequestDefaults:
         self._by_operation: dict[str, Mapping[str, Any]] = {}
         """The subset of the parameters that each operation accepts."""
 
-    def __call__(self, params: dict[str, Any], model: _Operation, **_: object) -> None:
+    def __call__(self, params: dict[str, Any], model: Any, **_: object) -> None:
         """Add the defaults that *params* does not set."""
         members = model.input_shape.members
         defaults = self._by_operation.get(model.name)

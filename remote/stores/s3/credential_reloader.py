@@ -98,11 +98,7 @@ class CredentialReloader:
             log.warning("cannot watch the credential files, so changes may need a restart: %s", error)
 
     def dispatch(self, event: FileSystemEvent) -> None:
-        """The method that watchdog's observer calls on its handlers."""
-        self.on_any_event(event)
-
-    def on_any_event(self, event: FileSystemEvent) -> None:
-        """Schedule a check after the debounce delay. Runs in the observer's thread."""
+        """Schedule a check after the debounce delay. watchdog's observer calls it, in its own thread."""
         if event.event_type in ("opened", "closed_no_write"):
             return  # caused by reads, including tierd's own
         with self._lock:

@@ -199,22 +199,20 @@ class S3Store:
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
+        """A condition that the server does not enforce is checked by a read first, which is not atomic.
+
+        Raise ConditionalWritesRejected if the server rejects conditions, unless unconditional writes are allowed.
+        """
         if self.prober is not None:
             self.prober.prepare_put(conditional=if_none_match or if_match is not None)
         request = PutRequest(key, data, crc32c, metadata or {}, if_none_match, if_match)
-        return self.checked_put(request, self.features, allow_unconditional=self._options.allow_unconditional_writes)
-
-    def checked_put(self, request: PutRequest, features: S3Features, *, allow_unconditional: bool) -> ObjectInfo:
-        """Send the PUT. A condition that the server does not enforce is checked by a read first, which is not atomic.
-
-        Raise ConditionalWritesRejected if the server rejects conditions, unless *allow_unconditional* is set.
-        """
+        features = self.features
         used = [features.if_none_match] if request.if_none_match else []
         if request.if_match is not None:
             used.append(features.if_match)
         headers = {"If-None-Match": features.if_none_match, "If-Match": features.if_match}
         rejected = [header for header, support in headers.items() if support is Support.REJECTED]
-        if used and rejected and not allow_unconditional:
+        if used and rejected and not self._options.allow_unconditional_writes:
             # Fail if either header is rejected, so that the error already occurs when the claim is written.
             raise ConditionalWritesRejected(self.bucket, " and ".join(rejected))
         if request.if_match == "" and features.if_match is Support.ENFORCED:
@@ -276,7 +274,7 @@ class S3Store:
         if features.part_checksums:
             params |= {"ChecksumAlgorithm": "CRC32C", "ChecksumType": "FULL_OBJECT"}
         response = self.retried(key, self.client.create_multipart_upload, **params)
-        return S3Upload(self, self.retrier, key, response["UploadId"], metadata, features)
+        return S3Upload(self, key, response["UploadId"], metadata, features)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
         uploads = tuple(self._list_uploads(prefix))
@@ -438,22 +436,17 @@ class S3Store:
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
         return self.delete_versions([(key, None) for key in keys])
 
-    def delete_versions(
-        self, targets: Sequence[DeleteTarget], *, retrier: Retrier | None = None
-    ) -> tuple[DeleteOutcome, ...]:
-        """Return one outcome per target, in order. Raise RemoteUnavailable if any target has a transient error.
-
-        *retrier* replaces the store's own for the DeleteObjects requests.
-        """
+    def delete_versions(self, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
+        """Return one outcome per target, in order. Raise RemoteUnavailable if any target has a transient error."""
         outcomes = []
         for start in range(0, len(targets), _DELETE_BATCH_KEYS):
             batch = targets[start : start + _DELETE_BATCH_KEYS]
-            refused = self._delete_batch(batch, retrier or self.retrier)
+            refused = self._delete_batch(batch)
             expiry = {target: self._lock_expiry_ms(target) for target in islice(refused, _MAX_LOCK_LOOKUPS)}
             outcomes += [DeleteOutcome(target[0], refused.get(target), expiry.get(target)) for target in batch]
         return tuple(outcomes)
 
-    def _delete_batch(self, targets: Sequence[DeleteTarget], retrier: Retrier) -> dict[DeleteTarget, str]:
+    def _delete_batch(self, targets: Sequence[DeleteTarget]) -> dict[DeleteTarget, str]:
         """Return the error text of each target that the server refused to delete."""
         request = {"Objects": [_target_params(target) for target in targets], "Quiet": True}
 
@@ -461,7 +454,7 @@ class S3Store:
             return parse_delete_errors(targets, self.call(targets[0][0], self.client.delete_objects, Delete=request))
 
         try:
-            return retrier.run(attempt)
+            return self.retrier.run(attempt)
         except AccessRefused as error:
             if not error.denied:
                 raise
@@ -698,20 +691,13 @@ class S3Upload:
     """A multipart upload. It keeps the checksum mode that it was created with, even if the store's mode changes."""
 
     def __init__(
-        self,
-        store: S3Store,
-        retrier: Retrier,
-        key: str,
-        upload_id: str,
-        metadata: Mapping[str, str] | None,
-        features: S3Features | None = None,
+        self, store: S3Store, key: str, upload_id: str, metadata: Mapping[str, str] | None, features: S3Features
     ) -> None:
         self.key = key
         self.upload_id = upload_id
         self._store = store
-        self._retrier = retrier
         self._metadata = metadata
-        self._features = features or store.features
+        self._features = features
         self._parts: dict[int, tuple[dict[str, Any], int, int]] = {}
         """By part number: the part's entry in the completion request, its CRC-32C and its size."""
         self._lock = threading.Lock()
@@ -722,7 +708,7 @@ class S3Upload:
             self.key, data, crc32c, send_crc=self._features.part_checksums, send_md5=self._features.part_md5
         )
         params = {"Key": self.key, "UploadId": self.upload_id, "PartNumber": number, **checksums}
-        response = self._retrier.run(
+        response = store.retrier.run(
             lambda failures: store.call(
                 self.key,
                 store.client.upload_part,
@@ -785,45 +771,6 @@ def _version_params(version_id: str | None) -> dict[str, Any]:
 def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[str, Any]) -> None:
     if "Range" in params and response["ResponseMetadata"]["HTTPStatusCode"] != _PARTIAL_CONTENT:
         raise range_ignored_error(key)
-
-
-# The functions below are part of the released library interface. New code calls the S3Store methods instead.
-
-
-def put(store: S3Store, request: PutRequest, features: S3Features, *, allow_unconditional: bool) -> ObjectInfo:
-    return store.checked_put(request, features, allow_unconditional=allow_unconditional)
-
-
-def send(store: S3Store, request: PutRequest, features: S3Features, *, confirm_conflict: bool) -> ObjectInfo:
-    return store.send_put(request, features, confirm_conflict=confirm_conflict)
-
-
-def delete(store: S3Store, retrier: Retrier, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-    return store.delete_versions([(key, None) for key in keys], retrier=retrier)
-
-
-def delete_versions(store: S3Store, retrier: Retrier, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
-    return store.delete_versions(targets, retrier=retrier)
-
-
-def list_versions(store: S3Store, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
-    return store.list_versions(prefix)
-
-
-def facts(store: S3Store) -> BucketConfig:
-    return store.facts()
-
-
-def list_cold(store: S3Store, prefix: str) -> Iterator[ColdObject]:
-    return store.list_cold(prefix)
-
-
-def thawing(store: S3Store, key: str) -> GlacierStatus:
-    return store.thawing(key)
-
-
-def thaw(store: S3Store, key: str, storage_class: str, days: int, tier: str) -> None:
-    store.thaw(key, storage_class, days, tier)
 
 
 # --- Reads a bucket's lifecycle rules, versioning and Object Lock. A part that cannot be read is noted with its cause.

@@ -60,7 +60,7 @@ def send_every_request(store):
         store.get_with_info(KEY),
         put(store, b"", KEY, if_none_match=True, metadata={"Tierd-A": "two  words"}),
         put(store, LARGE, KEY, if_match='"e"'),
-        S3Upload(store, store.retrier, KEY, "id/+=", None).put_part(3, LARGE, crc32c=crc32c(LARGE)),
+        S3Upload(store, KEY, "id/+=", None, store.features).put_part(3, LARGE, crc32c=crc32c(LARGE)),
     ]
 
 

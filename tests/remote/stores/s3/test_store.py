@@ -29,12 +29,12 @@ from tierd.remote.errors import (
     TransferCorrupted,
 )
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
-from tierd.remote.stores.http.retry import Retrier, RetryPolicy
+from tierd.remote.stores.http.retry import RetryPolicy
 from tierd.remote.stores.s3.capabilities import S3Features
 from tierd.remote.stores.s3.capability_probe import Prober
 from tierd.remote.stores.s3.client import S3Options, make_client
 from tierd.remote.stores.s3.error_mapping import BODY_READ_ERRORS, map_error
-from tierd.remote.stores.s3.store import S3Store, delete, delete_versions
+from tierd.remote.stores.s3.store import S3Store
 
 QUICK = RetryPolicy(tries=4, first_ms=1, longest_ms=2)
 PART = 5 * 1024 * 1024
@@ -294,15 +294,6 @@ def test_delete_falls_back_to_single_requests(store: Faulty) -> None:
     store.fault = unknown
     assert [outcome.refused for outcome in store.delete(["a", "b"])] == [None, None]
     assert list(store.list("")) == []
-
-
-def test_module_level_delete_functions_use_the_given_retrier(store: Faulty) -> None:
-    no_retries = Retrier(RetryPolicy(tries=1), SystemClock())
-    store.fault = losing("delete_objects", 2)
-    with pytest.raises(RemoteUnavailable):
-        delete(store, no_retries, ["a"])
-    with pytest.raises(RemoteUnavailable):
-        delete_versions(store, no_retries, [("a", None)])
 
 
 def test_missing_bucket_raises_bucket_missing(moto_endpoint: str) -> None:

@@ -148,10 +148,8 @@ def encode_index(entries: list[IndexEntry], base: int) -> bytes:
     return b"".join(_OFFSET_ENTRY.pack(entry.offset - base, entry.position) for entry in entries)
 
 
-# --- The time index file `.timeindex` (FORMAT.md, "Time index"). An entry (t, o) means that no record up to offset o
-# has a
-#
-# timestamp after t. Trailing zeros are preallocated space.
+# --- The time index file `.timeindex` (FORMAT.md, "Time index").
+# An entry (t, o) means that no record up to offset o has a timestamp after t. Trailing zeros are preallocated space.
 _TIME_ENTRY = struct.Struct(">qi")  # timestamp, last offset of its batch - segment base
 TIME_ENTRY_BYTES = 12
 assert _TIME_ENTRY.size == TIME_ENTRY_BYTES
@@ -206,9 +204,7 @@ def encode_time_index(entries: list[TimeEntry], base: int) -> bytes:
 
 
 # --- The transaction index file `.txnindex`, which lists the aborted transactions whose marker is in a segment
-# (FORMAT.md,
-#
-# "Transaction index"). A segment without aborts has no such file.
+# (FORMAT.md, "Transaction index"). A segment without aborts has no such file.
 _TXN_ENTRY = struct.Struct(">hqqqq")
 TXN_ENTRY_BYTES = 34
 assert _TXN_ENTRY.size == TXN_ENTRY_BYTES

@@ -100,8 +100,8 @@ class LogCompaction:
         """Replace the group's segments with the compacted one. Return False if one of them was deleted meanwhile.
 
         After False, DiskFull or OSError, abandon the remaining groups: a tombstone must not be removed before the
-        records that it deletes. After StorageFailed, a restart completes the swap, and the log must not
-        be written to. Startup can finish or undo these steps after a crash:
+        records that it deletes. After StorageFailed, a restart completes the swap, and the log must not be written to.
+        Startup can finish or undo these steps after a crash:
 
         1. Rename `.cleaned` to `.swap`, the log last. Startup undoes the swap before this point, and finishes it after.
         2. Rename the old files to `.deleted`. Readers keep their descriptors.

@@ -328,10 +328,10 @@ def _has_commit_since(bucket: Bucket, segment: RemoteSegment, offset: int, time_
 
 
 # --- Limits the offsets of the write-ahead log (WAL) by the claims of later runs. No I/O.
-# An offset must never be recovered with one run's record after a later run has
-# assigned it to another. Each claim lists, for each partition, the offset of its run's *first append*. From there on,
-# whatever an earlier run has logged is superseded. If run 3 has logged up to offset 179 and run 5 began at 150, only
-# the offsets below 150 are taken from the objects of run 3.
+# An offset must never be recovered with one run's record after a later run has assigned it to another. Each claim
+# lists, for each partition, the offset of its run's *first append*. From there on, whatever an earlier run has logged
+# is superseded. If run 3 has logged up to offset 179 and run 5 began at 150, only the offsets below 150 are taken from
+# the objects of run 3.
 #
 # A run normally recovers the WAL first, and begins after it. Release 0.2.0 does not know the WAL, so it begins at the
 # end of the segments, and *reuses* the offsets of records that may have been acknowledged. That is reported.

@@ -52,8 +52,9 @@ _SNAPPY_MAX_RATIO = 64
 
 _GROUP_BYTES = cython.declare(cython.Py_ssize_t, 192 * 1024)
 """The decompressed size at which `decompress_group` aims."""
-_MAX_JOINED_PAYLOAD_BYTES = cython.declare(cython.Py_ssize_t, 4096)
-"""A larger one takes longer to copy than a call."""
+_MAX_JOINED_LZ4_BYTES = cython.declare(cython.Py_ssize_t, 4 * 1024)
+_MAX_JOINED_ZSTD_BYTES = cython.declare(cython.Py_ssize_t, 32 * 1024)
+"""A larger payload takes longer to copy than a call of its own, which for zstd also allocates and copies the output."""
 _JOINED_LIMIT_BYTES = 512 * 1024
 _SEPARATOR = b"\xf7" + os.urandom(15)
 """Marks the end of each payload that is decompressed with others. It is random, so that no producer can send it, and
@@ -195,6 +196,7 @@ class _Group:
         separator: cython.const_uchar[::1] = _LZ4_SEPARATOR if is_lz4 else _ZSTD_SEPARATOR
         header_bytes: cython.Py_ssize_t = 7 if is_lz4 else 0
         end_bytes: cython.Py_ssize_t = 4 if is_lz4 else 0
+        max_payload_bytes: cython.Py_ssize_t = _MAX_JOINED_LZ4_BYTES if is_lz4 else _MAX_JOINED_ZSTD_BYTES
         to: cython.Py_ssize_t = header_bytes
         count: cython.Py_ssize_t = 0
         row: cython.Py_ssize_t
@@ -202,7 +204,7 @@ class _Group:
             start, stop = self.spans[row + 1], self.spans[row + 2]
             if self.spans[row] != codec or not 0 <= start < stop <= len(self.data):
                 break
-            if not header_bytes + end_bytes < stop - start <= min(max_bytes - to, _MAX_JOINED_PAYLOAD_BYTES):
+            if not header_bytes + end_bytes < stop - start <= min(max_bytes - to, max_payload_bytes):
                 break
             # Copying first brings the payload into the CPU cache much faster than the jumps of the check would.
             after: cython.Py_ssize_t = _copy_into(out, to, self.data, start + header_bytes, stop - end_bytes)

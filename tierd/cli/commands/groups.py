@@ -54,8 +54,8 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
 
     These are the offsets with which `tierd restore` and `tierd replay` start, including those in the write-ahead log.
     OFFSET is the next offset that the group reads. SINCE is the time of the commit or, because Kafka does not report
-    that, when tierd first saw the offset. A snapshot is written only when offsets change, and that of an import has the
-    time of its latest commit.
+    that, when tierd first saw the offset. A recovery in own mode commits the offsets again. A snapshot is written only
+    when offsets change, and that of an import has the time of its latest commit.
 
     For a share group, OFFSET is the start offset, below which every record is finished. Warnings name the groups that
     could not be archived.

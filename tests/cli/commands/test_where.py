@@ -284,8 +284,9 @@ def test_repeated_export_repeats_its_doubt(export, bucket, expression, is_doubtf
 @pytest.mark.parametrize(
     "expression", ["to_number(value.a) > `1`", "value.n == '2022-01-08'", "value.n > '2022-01-08'"]
 )
-def test_advice_on_connect_types_names_their_limit(cat, bucket, expression):
+def test_connect_types_is_advised_only_if_it_is_absent(cat, bucket, expression):
     upload_topic(bucket, "t", [(None, b'{"a":"BOI=","n":19000}')])
     assert "--connect-types converts" in cat("--where", expression).err
     given = cat("--connect-types", "--where", expression).err
+    assert "--connect-types converts" not in given
     assert "only in records that have a schema" in given

@@ -176,6 +176,9 @@ class Undecodable(NamedTuple):
 class FieldDecoder(Protocol):
     """Use it from one thread."""
 
+    has_connect_types: bool
+    """Whether it converts Kafka Connect's and Debezium's types."""
+
     def decode_column(self, records: RecordColumns, field: Field) -> Sequence[Decoded | Undecodable | None]:
         """Return None for nulls and for data without a schema. It counts and reports no record.
 

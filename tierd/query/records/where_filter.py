@@ -65,7 +65,8 @@ class WhereFilter:
     """The filter of one read. Use it from one thread."""
 
     def __init__(self, text: str, topic: str, decoder: FieldDecoder | None) -> None:
-        self._expression = WhereExpression(text, is_decoded=decoder is not None)
+        has_connect_types = decoder is not None and decoder.has_connect_types
+        self._expression = WhereExpression(text, is_decoded=decoder is not None, has_connect_types=has_connect_types)
         self._topic = topic
         self._decoder = decoder
         self._failures: dict[_Cause, _Failures] = {}
@@ -268,8 +269,9 @@ class _ExactParser(Parser):  # type: ignore[misc]
 class WhereExpression:
     """Use it from one thread."""
 
-    def __init__(self, text: str, *, is_decoded: bool) -> None:
+    def __init__(self, text: str, *, is_decoded: bool, has_connect_types: bool = False) -> None:
         """Raises UsageError."""
+        self._has_connect_types = has_connect_types
         self._known = _STORED_FIELDS + _DECODED_FIELDS * is_decoded
         self._interpreter = RecordInterpreter()
         self._doubts: list[Doubts] = []
@@ -372,6 +374,7 @@ class WhereExpression:
         return comparison
 
     def _add_doubts(self, doubts: Doubts) -> Doubts:
+        doubts.has_connect_types = self._has_connect_types
         self._doubts.append(doubts)
         return doubts
 

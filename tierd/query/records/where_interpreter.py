@@ -296,7 +296,9 @@ class Comparison:
     def _compare_others(self, left: object, right: object) -> bool | None:
         is_scalar_pair = all(type(item) is str or type(item) in _NUMBER_TYPES for item in (left, right))
         if is_scalar_pair and not self._is_equality:
-            raise ValueError(f"text is neither less nor greater than a number; {_choose_remedy(left, right)}")
+            raise ValueError(
+                f"text is neither less nor greater than a number; {self.doubts.choose_remedy(left, right)}"
+            )
         is_missing = "" in (left, right)
         is_same_kind = not is_missing and self._check_kinds(left, right)
         if not is_same_kind and not is_missing:
@@ -375,12 +377,12 @@ class Doubt(StrEnum):
     FALSE_TEXT = "used the text 'false' as a condition, and any text is true"
 
 
-_CONNECT_TYPES = "--connect-types converts Kafka Connect's and Debezium's types, but only in records that have a schema"
+_CONNECT_TYPES = "--connect-types converts Kafka Connect's and Debezium's types in records that have a schema"
+_ALREADY_CONVERTED = "Kafka Connect's and Debezium's types are converted only in records that have a schema"
 _LITERALS = "write text as '42' and other values as `42` or `true`, or convert the field with to_number()"
 _REMEDIES = {
     Doubt.NO_ORDER: "use == or !=",
     Doubt.NO_ARRAY: "check the path",
-    Doubt.NO_NUMBER: _CONNECT_TYPES,
     Doubt.AS_TEXT: _LITERALS,
     Doubt.ROUNDED: "check these records in the output",
     Doubt.OTHER_DAY: "write the time in the form of the records",
@@ -402,6 +404,8 @@ class Doubts:
         """*template* shows the operation, with a placeholder for each operand."""
         self._template = template
         self._found: dict[Doubt, _Occurrences] = {}
+        self.has_connect_types = False
+        """Whether `--connect-types` was given."""
         self.has_matched = False
         """Whether the operands have had the right types at least once."""
         self.has_been_equal = False
@@ -418,26 +422,30 @@ class Doubts:
         others = [doubt for doubt in self._found if doubt not in about_types]
         if Doubt.OTHER_TYPE in others and (self.has_been_equal or len(others) > 1):
             others.remove(Doubt.OTHER_TYPE)
+        remedies = _REMEDIES | {Doubt.NO_NUMBER: self._connect_remedy}
         for doubt in about_types if about_types and not self.has_matched else others:
             found = self._found[doubt]
             action = doubt.format(*map(find_kind, found.first))
             example = self._template.format(*map(_show, found.first))
-            remedy = _REMEDIES.get(doubt) or _choose_remedy(*found.first)
+            remedy = remedies.get(doubt) or self.choose_remedy(*found.first)
             yield f"has {action} ({counted(found.count, 'time')}, first in {example}); {remedy}"
 
+    def choose_remedy(self, left: object, right: object) -> str:
+        """Return the advice for operands of different kinds."""
+        kinds = {find_kind(left), find_kind(right)}
+        if Kind.ARRAY in kinds:
+            return "use contains(ARRAY, VALUE), or a filter such as ARRAY[?@ > `1`]"
+        if Kind.OBJECT in kinds:
+            return f"name one of its fields; {self._connect_remedy}"
+        if kinds.isdisjoint((Kind.TIMESTAMP, Kind.TIME_OF_DAY)):
+            return _LITERALS
+        if Kind.NUMBER in kinds:
+            return f"write the value in the form of the records; {self._connect_remedy}"
+        return "times are written as '2026-01-08T12:00:00Z', '2026-01-08' or '12:00:00'"
 
-def _choose_remedy(left: object, right: object) -> str:
-    """Return the advice for operands of different kinds."""
-    kinds = {find_kind(left), find_kind(right)}
-    if Kind.ARRAY in kinds:
-        return "use contains(ARRAY, VALUE), or a filter such as ARRAY[?@ > `1`]"
-    if Kind.OBJECT in kinds:
-        return f"name one of its fields; {_CONNECT_TYPES}"
-    if kinds.isdisjoint((Kind.TIMESTAMP, Kind.TIME_OF_DAY)):
-        return _LITERALS
-    if Kind.NUMBER in kinds:
-        return f"write the value in the form of the records; {_CONNECT_TYPES}"
-    return "times are written as '2026-01-08T12:00:00Z', '2026-01-08' or '12:00:00'"
+    @property
+    def _connect_remedy(self) -> str:
+        return _ALREADY_CONVERTED if self.has_connect_types else _CONNECT_TYPES
 
 
 def find_kind(value: object) -> Kind:

@@ -62,6 +62,7 @@ class RecordDecoder:
         A field without an entry in *files* uses `options.source`, if there is one.
         """
         options = replace(options)  # with a set of unconverted types of its own
+        self.has_connect_types = options.connect_types
         self._unconverted = options.unconverted
         self._topic = topic
         self._report = report

@@ -659,6 +659,10 @@ class Catalog(SegmentQueries):
     def topics(self, *, dirty: bool = False) -> list[TopicState]:
         return [_topic(row) for row in self._rows(_TOPICS + ("WHERE dirty = 1" if dirty else ""))]
 
+    def is_topic_deleted(self, topic_id: Uuid) -> bool:
+        found = self.topic(topic_id)
+        return found is not None and found[0].deleted_ms is not None
+
     def is_topic_dirty(self, topic_id: Uuid) -> bool:
         found = self.topic(topic_id)
         return found is not None and found[1]

@@ -232,7 +232,7 @@ def is_only_copy(catalog: Catalog, row: CatalogSegment) -> bool:
     if not row.is_superseded:
         return False
     remote = row.remote
-    if _is_topic_deleted(catalog, remote.part.topic_id):
+    if catalog.is_topic_deleted(remote.part.topic_id):
         return False
     has_erased_offsets = remote.base < catalog.erased.of(remote.part)
     if has_erased_offsets:
@@ -243,11 +243,6 @@ def is_only_copy(catalog: Catalog, row: CatalogSegment) -> bool:
     retained_from = _find_retained_start(catalog, remote.part)
     follows_elections = not catalog.has_held_claim  # Without claims, the leader epochs are Kafka's.
     return bool(find_unique_offsets(row, readable, retained_from, follows_elections=follows_elections))
-
-
-def _is_topic_deleted(catalog: Catalog, topic_id: Uuid) -> bool:
-    found = catalog.topic(topic_id)
-    return found is not None and found[0].deleted_ms is not None
 
 
 def _find_retained_start(catalog: Catalog, part: PartitionId) -> int:

@@ -111,10 +111,8 @@ def read_expiry(catalog: Catalog, part: PartitionId) -> Expiry | None:
     partition = catalog.partition(part)
     if partition is None or not partition.log_start:
         return None
-    if (stored := catalog.expiries.get(part)) is None:
-        return None
-    topic, _ = catalog.topic(part.topic_id) or (None, False)
-    if topic is not None and topic.deleted_ms is not None:
+    stored = catalog.expiries.get(part)
+    if stored is None or catalog.is_topic_deleted(part.topic_id):
         return None
     expiry = stored.fit_to(partition.log_start, catalog.erased.of(part))
     return expiry if expiry.start < expiry.stop else None

@@ -72,7 +72,7 @@ class AvailabilityTracker:
         """The last call's error if the server responded but refused it (access, missing bucket, quota or
         throttling)."""
 
-    def went_on(self, _: int) -> None:
+    def record_activity(self, _: int) -> None:
         """Record that this thread's call waits for a rate limit or receives data: no outage, unless one has failed."""
         report_queued()
         with self._lock:
@@ -203,7 +203,7 @@ class MonitoredStore:
 
     def _track_body(self, pieces: Iterator[bytes]) -> Iterator[bytes]:
         for piece in pieces:
-            self.calls.went_on(0)
+            self.calls.record_activity(0)
             yield piece
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:

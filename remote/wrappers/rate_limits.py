@@ -172,7 +172,7 @@ class RateLimits:
         self._download: ByteRateLimit | None = None
         self._requests: RequestRateLimit | None = None
         self.change(upload=upload, download=download, requests=requests)
-        self.told: list[Callable[[int], None]] = []
+        self.wait_listeners: list[Callable[[int], None]] = []
         """Listeners that a throttled thread calls with its delay in ms, to show that its transfer is not stalled."""
 
     def change(self, *, upload: int | None, download: int | None, requests: int | None) -> None:
@@ -203,7 +203,7 @@ class RateLimits:
             limit.wait(size_bytes, self._report_delay)
 
     def _report_delay(self, pause_ms: int) -> None:
-        for listener in self.told:
+        for listener in self.wait_listeners:
             listener(pause_ms)
 
     def upload_piece(self, most_bytes: int) -> int:

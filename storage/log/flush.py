@@ -245,7 +245,7 @@ class LogDurability:
             target._snapshots.write(target.log_end, target._producers)
         has_changed = target._snapshots.has_written  # an append or a recovery has led to a new snapshot by now
         job = self._plan_job(target.log_end, closing=has_changed)
-        save_inventory = target._txn_inventory.update(self._segments, anew=True)
+        save_inventory = target._txn_inventory.update(self._segments, recompute=True)
         if job is not None:
             job.end, job.also = self.mark_end(), save_inventory
         elif save_inventory is not None:
@@ -347,7 +347,7 @@ class LogDurability:
         self.reset_durable_end()
 
     def reset_durable_end(self) -> None:
-        """Forget what was journaled, because the flushed offset has been set anew."""
+        """Forget what was journaled, because the flushed offset has been reset."""
         self._log.durable_end = self.point
         self._mark = self.mark_end() if self._log.durable_end == self._log.log_end else None
 

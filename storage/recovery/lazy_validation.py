@@ -52,7 +52,7 @@ class _ValidEnd:
 
 
 def validate_closed_segment(
-    context: LogContext, name: TopicPartition, segments: SegmentList, gaps: GapTracker, at: int, told: OnRepaired
+    context: LogContext, name: TopicPartition, segments: SegmentList, gaps: GapTracker, at: int, on_repair: OnRepaired
 ) -> bool:
     """Validate the closed segment with index *at*. Return True if it is intact, and False if it was repaired.
 
@@ -60,13 +60,13 @@ def validate_closed_segment(
     one are quarantined. A hole before the next segment is a loss only if the indexes mention its offsets: compaction
     leaves holes, and an adopted topic may have been compacted earlier, whatever its settings are now.
 
-    The callback *told* runs when a repair is complete.
+    The callback *on_repair* runs when a repair is complete.
     Raises RepairInProgress, CorruptFile, DiskFull, OSError; the call can then be retried.
     """
     first = at
     while first and not segments[first - 1].checked and _has_lost_all_batches(context, segments, first):
         first -= 1  # the preceding segment may contain the missing records
-    return all(_validate(context, name, segments, gaps, number, told) for number in range(first, at + 1))
+    return all(_validate(context, name, segments, gaps, number, on_repair) for number in range(first, at + 1))
 
 
 def _has_lost_all_batches(context: LogContext, segments: SegmentList, at: int) -> bool:

@@ -154,7 +154,7 @@ class SegmentRecovery:
         if segment.has_txn_index:
             self.disk.unlink(segment.path(Suffix.TXN_INDEX))
         segment.set_aborted(aborted)
-        segment.write_indexes(self.disk, trim=True, anew=True)
+        segment.write_indexes(self.disk, trim=True, overwrite=True)
 
 
 def _end_after_corruption(segment: Segment, position: int, next_offset: int) -> int:

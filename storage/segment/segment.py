@@ -190,8 +190,8 @@ class Segment:
         self.aborted.add(entry)
         self.has_txn_index = True
 
-    def write_indexes(self, disk: Disk, *, trim: bool, anew: bool = False) -> None:
-        """Write the buffered index entries, or with *anew* rewrite the files. The files of the active segment may lag,
+    def write_indexes(self, disk: Disk, *, trim: bool, overwrite: bool = False) -> None:
+        """Write the buffered index entries, or with *overwrite* all of them. The files of the active segment may lag,
         because recovery rebuilds them after a crash."""
         assert self.builder is not None
         if trim:
@@ -200,7 +200,7 @@ class Segment:
             (Suffix.INDEX, self.builder.offsets, OFFSET_ENTRY_BYTES),
             (Suffix.TIME_INDEX, self.builder.times, TIME_ENTRY_BYTES),
         ):
-            if anew:
+            if overwrite:
                 disk.write_new(self.path(suffix), entries.to_bytes())
                 entries.written = len(entries)
             else:

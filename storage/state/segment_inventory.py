@@ -144,14 +144,14 @@ class TxnIndexInventory:
         known = ((segment, listed.get(segment.base)) for segment in (segments if listed else ()))
         return tuple((one.base, entry.crc) for one, entry in known if entry and entry.log_bytes == one.size_bytes)
 
-    def update(self, segments: Iterable[Segment], *, anew: bool = False) -> Callable[[], None] | None:
+    def update(self, segments: Iterable[Segment], *, recompute: bool = False) -> Callable[[], None] | None:
         """Set the inventory to those *segments* that have an index. Return a function that saves it in any thread, or
-        None if nothing changed. With *anew*, all checksums are recomputed."""
+        None if nothing changed. With *recompute*, no stored checksum is reused."""
         wanted = {segment.base: segment for segment in segments if segment.has_txn_index}
-        if wanted.keys() == self.bases and not (anew and wanted):
+        if wanted.keys() == self.bases and not (recompute and wanted):
             return None
         self.bases, self._wanted = frozenset(wanted), wanted
-        return partial(self._save, anew)
+        return partial(self._save, recompute)
 
     def note_rewrite(self, base: int) -> None:
         """Durably accept any index of a segment, before recovery rewrites it. Raises DiskFull, OSError."""

@@ -65,7 +65,7 @@ def test_call_that_needs_no_request_does_not_end_an_outage():
     done.complete()
     store.delete([])
     assert len(list(listing)) == 1
-    store.calls.went_on(0)
+    store.calls.record_activity(0)
     for error in (SourceChanged("local"), RequestRefused(KEY, "InvalidBlobName", "not sent")):
         with suppress(type(error)), store.calls.one():
             raise error

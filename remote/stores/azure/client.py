@@ -80,7 +80,7 @@ class BlobClient:
         self._account, self._clock = account, clock
         self._meter, self._limits, self._limiter = meter, limits, limiter
         self._watchdog = Watchdog(clock, timeout_ms)
-        limits.told.append(extend_deadline)
+        limits.wait_listeners.append(extend_deadline)
         self._notice = EndpointNotice(account.url)
         self._adapter = _WatchedAdapter(pool_maxsize=2 * MAX_CONCURRENCY)
         with requests.Session() as session:  # reads the proxy variables and REQUESTS_CA_BUNDLE

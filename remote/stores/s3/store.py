@@ -151,7 +151,7 @@ class S3Store:
         self._limiter = limiter or ConcurrencyLimiter(clock)
         self._meter = meter or UsageMeter()
         self.limits = limits or RateLimits(clock)
-        self.limits.told.append(extend_deadline)
+        self.limits.wait_listeners.append(extend_deadline)
         self.features = features or S3Features()
         self.prober: Prober | None = None
         """If set, it selects `features` before the first write that depends on them."""

@@ -198,7 +198,7 @@ def test_rate_limit_delay_does_not_count_as_unavailability() -> None:
     with calls.one():
         clock.advance(50_000)
         assert (calls.silent_ms, calls.oldest_ms) == (50_000, 50_000)
-        calls.went_on(1)
+        calls.record_activity(1)
         clock.advance(7)
         assert (calls.silent_ms, calls.oldest_ms) == (7, 7)
 

@@ -3,6 +3,7 @@
 import math
 import os
 import re
+from abc import abstractmethod
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -41,8 +42,8 @@ _MAX_SHOWN_CHARS = 80
 class ParsedType[T](click.ParamType[T]):
     """The base of the types that have a parser. The ValueError of `parse` becomes a usage error with the value."""
 
-    def parse(self, text: str) -> T:
-        raise NotImplementedError
+    @abstractmethod
+    def parse(self, text: str) -> T: ...
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
         try:

@@ -93,7 +93,7 @@ class TiererProcess:
         outages = OutageDetector(remote.url if endpoint is None else describe_endpoint(endpoint), clock)
         store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock, outages)
         bucket, calls = replace(plain, store=store, ring=ring, limits=limits), store.calls
-        limits.told.append(calls.went_on)
+        limits.wait_listeners.append(calls.record_activity)
         OUTAGE_LOG_FILTER.is_outage = lambda: outages.is_active
 
         async def get_usage(month: str | None, *, since_start: bool, by_topic: bool) -> tuple[UsageRow, ...]:

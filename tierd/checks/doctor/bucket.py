@@ -26,7 +26,7 @@ from tierd.daemon import registry_state
 from tierd.daemon.registry_state import new_identity, select_holder
 from tierd.daemon.remote_binding import apply_stored_remote, read_catalog_value
 from tierd.daemon.startup.data_directories import known_directories
-from tierd.reader.catalog.catalog import ARCHIVE_ID
+from tierd.reader.catalog.catalog import ARCHIVE_ID, OFFERED_ARCHIVE_ID
 from tierd.reader.listing.folders import list_topics
 from tierd.remote.errors import AccessRefused, BucketMissing
 from tierd.remote.features.bucket_config import (
@@ -193,6 +193,9 @@ def check_owner(bucket: Bucket, state: StoredState, *, cluster_id: str | None, h
 def _require_own_claim(bucket: Bucket, state: StoredState, found: Archive | None, *, has_partitions: bool) -> None:
     newest = claims.read_newest_claim(bucket.store, bucket.keys)
     made = [] if newest is None else [newest]
+    if state.archive_id is None:
+        # A first start may have begun meanwhile. It stores its ids locally before it writes them to the bucket.
+        state = read_stored_state(state.settings)
     if mode_of(state.settings).mirrors_cluster:
         require_mirror_archive(bucket, found, made)
     else:
@@ -204,7 +207,8 @@ def _require_own_claim(bucket: Bucket, state: StoredState, found: Archive | None
             raise foreign_claim_error(bucket, newest, own, has_partitions=has_partitions)
     else:
         require_no_watch_nodes(bucket, has_partitions=has_partitions)
-    if state.archive_id is None and not has_partitions:
+    is_offered = found is not None and found.archive_id == state.offered_archive_id
+    if state.archive_id is None and not is_offered and not has_partitions:
         require_no_archive(bucket, found)
 
 
@@ -328,6 +332,7 @@ class StoredState:
     """The given settings, completed by the stored bucket URL and connection settings."""
     mode: str | None = None
     archive_id: Uuid | None = None
+    offered_archive_id: Uuid | None = None
     holder: tuple[Uuid, int] | None = None
     data_dirs: Mapping[str, Path | None] = field(default_factory=dict)
     """The last path of each data directory, by id."""
@@ -342,17 +347,18 @@ def read_stored_state(settings: Settings) -> StoredState:
         return StoredState(
             apply_stored_remote(registry, settings),
             registry_state.stored_mode(registry),
-            registry_state.archive_id(registry) or _read_catalog_archive_id(settings),
+            registry_state.archive_id(registry) or _read_catalog_id(settings, ARCHIVE_ID),
+            _read_catalog_id(settings, OFFERED_ARCHIVE_ID),
             registry_state.stored_holder(registry),
             known_directories(registry),
             registry_state.source_cluster_id(registry),
         )
 
 
-def _read_catalog_archive_id(settings: Settings) -> Uuid | None:
+def _read_catalog_id(settings: Settings, key: str) -> Uuid | None:
     path = settings.state_dir / mode_of(settings).catalog_file
     try:
-        value = read_catalog_value(path, ARCHIVE_ID) if path_exists(path) else None
+        value = read_catalog_value(path, key) if path_exists(path) else None
     except DatabaseDamaged:
         return None  # startup rebuilds the catalog
     return None if value is None else Uuid.parse(value)

@@ -65,6 +65,8 @@ from tierd.storage.fs.database import BUSY_TIMEOUT_S, DatabaseDamaged, open_data
 
 # Keys of the `meta` table.
 ARCHIVE_ID = "archive_id"
+OFFERED_ARCHIVE_ID = "archive_offered"
+"""The id of the archive that a first start creates, stored before the bucket gets it."""
 HELD_EPOCH = "held_epoch"
 """The epoch of the last claim that was held with this catalog."""
 OTHER_OWNER = "other_owner"

@@ -20,7 +20,15 @@ from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.reader.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
+from tierd.reader.catalog.catalog import (
+    ARCHIVE_ID,
+    HEADS_MS,
+    HELD_EPOCH,
+    IN_MEMORY,
+    OFFERED_ARCHIVE_ID,
+    OTHER_OWNER,
+    Catalog,
+)
 from tierd.reader.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.reader.catalog.remote_segment import TopicState
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
@@ -82,7 +90,6 @@ log = logging.getLogger(__name__)
 
 HEADS_EPOCH = "heads_epoch"
 """The catalog key of the last run that kept heads dirty until they were written. Earlier releases do not set it."""
-_OFFERED = "archive_offered"
 _LATEST_HEADS = 8
 """The number of newest heads to read. Timestamps can be equal, and the clocks of a bucket's servers differ slightly."""
 
@@ -416,7 +423,7 @@ class BucketReconciler:
     # --- archive and claims ------------------------------------------------------------------------------------------
     def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> Archive:
         """Adopt the bucket's archive id for a new catalog, or create one."""
-        offered = self.catalog.get(_OFFERED)
+        offered = self.catalog.get(OFFERED_ARCHIVE_ID)
         known = request.archive_id is not None  # the registry's id has matched; only the catalog was lost
         if not known and (found is None or str(found.archive_id) != offered):
             check_empty(self.bucket, found, request)
@@ -436,7 +443,7 @@ class BucketReconciler:
     def _create_archive(self, offered: str | None) -> Archive:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
         offer = Uuid(os.urandom(16)) if offered is None else Uuid.parse(offered)
-        self.catalog.put(_OFFERED, str(offer))
+        self.catalog.put(OFFERED_ARCHIVE_ID, str(offer))
         archive = Archive(archive_id=offer, created_ms=self.clock.now_ms())
         return create_archive(self.bucket.store, self.bucket.keys, archive)
 

@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
@@ -33,15 +33,12 @@ from tierd.remote.errors import (
     TransferCorrupted,
 )
 from tierd.remote.features.bucket_config import (
-    READ_LOCK,
-    READ_RULES,
-    READ_VERSIONING,
     S3_TAG_PERMISSION,
     BucketConfig,
     advise_on_denied_tag,
     is_segment_data,
 )
-from tierd.remote.features.not_checked import VersionsUnreadable, unreadable_rules, unreadable_setting
+from tierd.remote.features.not_checked import VersionsUnreadable
 from tierd.remote.features.server import ServerKind, identify_s3_server, is_documented_class, may_be_frozen_in_s3
 from tierd.remote.features.versioning import ColdObject, GlacierState, GlacierStatus, ObjectVersion, probe_state
 from tierd.remote.object_keys import check_object_size
@@ -70,24 +67,21 @@ from tierd.remote.stores.http.watchdog import (
 )
 from tierd.remote.stores.s3.capabilities import S3Features, Support
 from tierd.remote.stores.s3.client import S3Options
+from tierd.remote.stores.s3.config_reader import read_config
 from tierd.remote.stores.s3.credential_reloader import CredentialReloader, find_credential_files
 from tierd.remote.stores.s3.credentials import CredentialCache
 from tierd.remote.stores.s3.direct_client import DirectClient
-from tierd.remote.stores.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, UnexplainedRefusal, map_error
+from tierd.remote.stores.s3.error_mapping import BODY_READ_ERRORS, UnexplainedRefusal, map_error
 from tierd.remote.stores.s3.hedged_get import HedgePolicy
-from tierd.remote.stores.s3.lifecycle_rules import find_unknown_beside_rules, parse_lifecycle_rules
 from tierd.remote.stores.s3.responses import (
     DeleteTarget,
     check_response,
     checksum_params,
-    describe_object_lock,
     etag_of,
-    find_unknown_settings,
     http_headers,
     parse_delete_errors,
     parse_object_info,
     parse_restore,
-    parse_unversioned_patterns,
     parse_versioning,
     parse_versions,
     to_ms,
@@ -771,72 +765,3 @@ def _version_params(version_id: str | None) -> dict[str, Any]:
 def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[str, Any]) -> None:
     if "Range" in params and response["ResponseMetadata"]["HTTPStatusCode"] != _PARTIAL_CONTENT:
         raise range_ignored_error(key)
-
-
-# --- Reads a bucket's lifecycle rules, versioning and Object Lock. A part that cannot be read is noted with its cause.
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Part:
-    """The outcome of the request for one part of the configuration."""
-
-    response: Mapping[str, Any] = field(default_factory=dict)
-    is_read: bool = False
-    """The server has sent the part, or has said that it is not configured."""
-    denied_permission: str | None = None
-    failure: TierdError | None = None
-
-
-def read_config(store: S3Store, *, tags_segments: bool) -> BucketConfig:
-    """Raise AccessRefused if the credentials are not valid."""
-    versioning = _read_part(store, store.client.get_bucket_versioning, READ_VERSIONING)
-    lock = _read_part(store, store.client.get_object_lock_configuration, READ_LOCK)
-    rules = _read_part(store, store.client.get_bucket_lifecycle_configuration, READ_RULES)
-    state = parse_versioning(versioning.response) if versioning.is_read else None
-
-    unknown_settings = list(find_unknown_settings(versioning.response, lock.response))
-    if versioning.failure is not None:
-        unknown_settings.append(unreadable_setting("the versioning configuration", versioning.failure))
-    if lock.failure is not None and state != "":  # Object Lock requires versioning
-        unknown_settings.append(unreadable_setting("the Object Lock configuration", lock.failure))
-
-    return BucketConfig(
-        versioning=state,
-        lock=describe_object_lock(lock.response) if lock.is_read else None,
-        rules=tuple(parse_lifecycle_rules(rules.response)) if rules.is_read else None,
-        unread=tuple(part.denied_permission for part in (versioning, lock, rules) if part.denied_permission),
-        expires_uploads=store.server_kind is ServerKind.MINIO,
-        tags_segments=tags_segments,
-        server=store.server_kind,
-        lists_versions=not _hides_versions(store, state),
-        unversioned_patterns=parse_unversioned_patterns(versioning.response),
-        rules_failure=None if rules.failure is None else unreadable_rules(rules.failure),
-        unknown_beside_rules=tuple(find_unknown_beside_rules(rules.response)),
-        unknown_settings=tuple(unknown_settings),
-    )
-
-
-def _read_part(store: S3Store, method: Callable[..., Any], permission: str) -> _Part:
-    try:
-        return _Part(response=store.retried("the bucket", method), is_read=True)
-    except AccessRefused as error:
-        if not error.denied:
-            raise
-        return _Part(denied_permission=permission)
-    except (RemoteUnavailable, NotFound, PreconditionFailed) as error:
-        return _Part(failure=error)  # some servers answer 500 to an operation that they do not implement
-    except RequestRefused as error:
-        return _Part(is_read=error.code in NOT_CONFIGURED)
-
-
-def _hides_versions(store: S3Store, versioning: str | None) -> bool:
-    """Return whether the bucket may have versions that tierd cannot read, judging by the first page of a listing."""
-    if versioning == "":
-        return False
-    if store.server_kind is ServerKind.GOOGLE:  # the listing of an empty bucket need not show its format
-        return True
-    try:
-        next(store.list_version_pages("", {}))
-    except VersionsUnreadable as error:
-        return error.may_hide_versions(is_versioned=versioning is not None)
-    except TierdError:  # whatever needs the listing reports a denial or an outage
-        return False
-    return False

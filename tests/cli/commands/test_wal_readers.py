@@ -20,6 +20,7 @@ from tierd.api import MissingRecordsError, open_archive
 from tierd.base.clock import format_timestamp
 from tierd.reader.wal import view
 from tierd.remote.crc import crc32c
+from tierd.remote.errors import RequestRefused
 from tierd.remote.format import head_pages
 from tierd.remote.format.group_offsets import GroupFile, GroupOffset, GroupOffsets, KafkaGroupFile, encode_kafka_groups
 from tierd.remote.format.heads import HEAD, with_erased_to
@@ -462,6 +463,20 @@ def test_groups_fails_if_the_wal_has_lost_commits(wal, run):
     result = run("groups", "--json")
     assert (result.code, list_offsets(result)) == (1, [("g", 1)])
     assert "offset commits were in a missing or corrupt WAL object" in result.err
+
+
+def test_groups_fails_if_the_wal_is_unreadable(wal, run, monkeypatch):
+    key, get = wal.commit(1), FileStore.get
+
+    def refuse_wal(store, wanted, *args, **options):
+        if wanted == key:
+            raise RequestRefused(key, "InvalidRequest", "the object has another customer key")
+        return get(store, wanted, *args, **options)
+
+    monkeypatch.setattr(FileStore, "get", refuse_wal)
+    result = run("groups", "--json")
+    assert (result.code, list_offsets(result)) == (1, [])
+    assert "cannot read the write-ahead log" in result.err
 
 
 def encode_snapshot(wal, offset):

@@ -294,3 +294,17 @@ def test_delayed_partition_is_not_planned_again_before_it_is_due(
         assert harness.tierer.scheduler.is_busy(view.id)
 
     run_with_tierer(tmp_path, work)
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_progress_is_counted_in_the_bytes_of_the_segments(tmp_path: Path, compression: str) -> None:
+    """Progress bars and the estimate of a backlog's duration compare it with the sizes of local segments."""
+
+    async def work(harness: TiererHarness) -> None:
+        add_partitions(harness, 2, value_bytes=700 * KIB)
+        await harness.open(run_identity())
+        await harness.copy()
+        rows = [row for partition in harness.catalog.partitions() for row in harness.catalog.segments(partition.part)]
+        assert harness.tierer.scheduler.totals.sent_bytes == sum(row.remote.size_bytes for row in rows) > 0
+
+    run_with_tierer(tmp_path, work, settings(part_bytes=128 * KIB, chunk_bytes=64 * KIB, compression=compression))

@@ -94,14 +94,15 @@ class ValidatingLogReader:
         """Validate the next bytes, [start, stop), and return them as a part. Only a small part is held in memory."""
         if stop - start <= STEP_BYTES:
             data = self.read(start, stop - start)
-            return Part(data, len(data), crc32c(data))
+            return Part(data, len(data), crc32c(data), len(data))
         crc, buffer = 0, memoryview(bytearray(STEP_BYTES))
         for position in range(start, stop, STEP_BYTES):
             wanted = buffer[: stop - position]
             step = wanted[: os.preadv(self.fd, [wanted], self.file_position + position)]
             self._validate(step, position, len(wanted))
             crc = crc32c(step, crc)
-        return Part(FileRange(self.fd, self.file_position + start, self.file_position + stop), stop - start, crc)
+        in_file = FileRange(self.fd, self.file_position + start, self.file_position + stop)
+        return Part(in_file, stop - start, crc, stop - start)
 
     def _validate(self, data: memoryview, position: int, expected_bytes: int) -> None:
         if len(data) != expected_bytes:
@@ -174,10 +175,11 @@ class PartBuffer:
         self.free_bytes -= len(fits)
         return data[len(fits) :] or memoryview(b"")
 
-    def to_part(self) -> Part:
+    def to_part(self, source_bytes: int = 0) -> Part:
         """Return the filled part, and release the memory that it does not use."""
         self._reservation.shrink(self._size_bytes)
-        return Part(memoryview(self._mapping)[: self._size_bytes], self._size_bytes, self._crc, self.release)
+        data = memoryview(self._mapping)[: self._size_bytes]
+        return Part(data, self._size_bytes, self._crc, source_bytes, self.release)
 
     def release(self) -> None:
         self._mapping.madvise(mmap.MADV_DONTNEED)  # it cannot be closed while a traceback holds a view of it
@@ -211,13 +213,14 @@ class ChunkEncoder:
             left_bytes = len(self._rest) + max_stored_bytes(self._size_bytes - self._position, self._chunk_bytes)
             capacity_bytes = left_bytes if is_single else min(left_bytes, upload.part_bytes)
             buffer = PartBuffer(memory, capacity_bytes, ahead * _COPIES_PER_CHUNK * self._chunk_bytes)
+            start = self._position
             try:
                 upload.check_cancelled()
                 self._fill(buffer, upload.tasks if ahead > 1 else None, ahead)
             except BaseException:
                 buffer.release()
                 raise
-            upload.add_part(buffer.to_part(), last=self._is_done)
+            upload.add_part(buffer.to_part(self._position - start), last=self._is_done)
         return tuple(self._stored_sizes)
 
     @property
@@ -315,6 +318,8 @@ class Part:
     data: UploadData
     size_bytes: int
     crc: int
+    source_bytes: int
+    """The progress that the part stands for, in bytes before compression and encryption."""
     release: Callable[[], None] = lambda: None
     """Frees the memory of *data*."""
 
@@ -406,7 +411,7 @@ class ObjectUpload:
         started_ms = self.clock.monotonic_ms()
         result = request()
         self.window.record(part.size_bytes, self.clock.monotonic_ms() - started_ms)
-        self.on_bytes(part.size_bytes)
+        self.on_bytes(part.source_bytes)
         return result
 
     def _wait(self, max_in_flight: int) -> None:

@@ -97,7 +97,7 @@ class UploadTotals:
     bytes: int = 0
     """The stored size of these segments. Each counts when it is committed."""
     sent_bytes: int = 0
-    """For progress and rates. It includes the uploads in progress and failed attempts."""
+    """For progress and rates: the bytes before compression, including uploads in progress and failed attempts."""
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     def count_commit(self, stored_bytes: int, *, sent_bytes: int = 0) -> None:

@@ -210,6 +210,7 @@ def test_saved_progress_is_resumed_only_as_of_its_own_time(capsys, bucket, targe
 @pytest.mark.full
 def test_incomplete_restore_is_not_resumed_as_of_another_time(capsys, bucket):
     damage(bucket, "orders-*/0/*10-*")
+    damage(bucket, "tierd/wal/*")  # it would replace the segment
     time = printed_command(tierd(capsys, "restore", "--to", "out", *locate(bucket)).err)[-1]
     assert (
         "another restore was started" in tierd(capsys, "restore", "--to", "out", *locate(bucket), "--as-of", time).err

@@ -88,7 +88,7 @@ def test_finds_live_keys_that_the_retention_of_the_release_has_dropped(kafka, re
     mirror = start("mirror", "keys", "retention.ms=30d", env=release)
     until("the keys have expired", lambda: any(row["log_start"] == 100 for row in mirror.status()["partitions"]))
     produce(kafka.address, "keys", 5, label="new")
-    daemon_ops.copy(mirror, roll=True)
+    mirror.run_command("copy", "--wait", "--roll")
 
     found = compare(capsys, mirror.remote, kafka.address, "--topic", "keys", "--deep")
 
@@ -106,7 +106,7 @@ def test_finds_the_remote_tier_and_the_groups_that_watch_mode_of_the_release_ski
     group_protocols.join_share_group(kafka.address, "share", "tiered")
     watcher = start("watch", "tiered", env=release)
     until("the partition is led", lambda: watcher.status()["partitions"])
-    daemon_ops.copy(watcher, roll=True)
+    watcher.run_command("copy", "--wait", "--roll")
 
     found = compare(capsys, watcher.remote, kafka.address)
 
@@ -188,7 +188,7 @@ def test_watch_mode_records_which_topics_it_leaves_out(kafka, start, capsys):
     for name in ("w-plain", "w-compacted", "w-untiered"):
         produce(kafka.address, name, 5)
     watcher = start("watch", "w-*", "topics.w-untiered.remote.storage.enable=false")
-    expected = {"w-plain": "equal", "w-compacted": "not selected", "w-untiered": "not selected"}
+    expected = {"w-plain": "equal", "w-compacted": "equal", "w-untiered": "not selected"}
     until("the partition is led", lambda: watcher.status()["partitions"])
     daemon_ops.copy(watcher, roll=True)
 

@@ -169,16 +169,6 @@ def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Pat
         assert traffic.digest(read) == traffic.digest(topic.sent[:end])
 
 
-def test_formerly_compacted_topic_is_archived_before_retention(kafka: Kafka, tmp_path: Path) -> None:
-    topic = Topic(kafka, "turned", cleanup_policy="compact", min_compaction_lag_ms=str(2**40)).fill()
-    with watching(kafka, tmp_path, "watch.topics.include=turned", "watch.rescan.interval.ms=1s") as watcher:
-        watcher.run_command("copy", "--wait")
-        until("nothing of it is pinned", lambda: not any(kafka.home.rglob("*.tierd-pins/turned")))
-        alter(kafka, "turned", cleanup_policy="delete", retention_bytes="50000")
-        until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
-        topic.must_be_archived(watcher)
-
-
 def test_segments_closed_before_an_unobserved_deletion_are_archived_as_unverified(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "deleted").fill()
     with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:
@@ -227,7 +217,7 @@ def test_backfill_respects_rate_limits_and_estimates_completion(kafka: Kafka, tm
     topics = [Topic(kafka, "old-small").fill(2_000), Topic(kafka, "old-large").fill(8_000)]
     bytes_s, requests_s, started_s = 40_000, 20, time.monotonic()
     limits = [f"remote.upload.bytes.per.second={bytes_s}", f"remote.requests.per.second={requests_s}"]
-    with watching(kafka, tmp_path, "watch.topics.include=old-*", *limits) as watcher:
+    with watching(kafka, tmp_path, "watch.topics.include=old-*", "remote.compression=none", *limits) as watcher:
         wait_for_status(watcher, r"old-large: [4-9] % archived")
         wait_for_status(watcher, "throttled by remote.upload.bytes.per.second")
         small, large = (

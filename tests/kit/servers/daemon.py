@@ -18,7 +18,7 @@ from typing import Any
 from kit.paths import KIT
 from kit.ports import free_ports
 from kit.servers import fork_server
-from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 
 READY = "tierd ready on "
 READY_WITHOUT_LISTENER = "tierd ready without a listener"
@@ -194,7 +194,7 @@ class Daemon:
         answer: dict[str, Any]
         try:
             answer = send_request(self.control, "status").result
-        except NotRunning:
+        except NotRunning, RequestFailed:  # the daemon of another release understands only that release's command
             answer = json.loads(self.run_command("status", "--json").stdout)
         return answer
 

@@ -81,7 +81,9 @@ def git_url() -> str:
 def _copy_sources(name: str) -> Path:
     """Copy what a build needs, so that parallel builds do not share `build/` and stale files in it are not packed."""
     target = _work_directory() / name
-    skipped = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist", "tests", "bench", "demo-data")
+    skipped = shutil.ignore_patterns(
+        ".*", "__pycache__", "*.egg-info", "build", "dist", "tests", "bench", "demo-data", "*.deb"
+    )
     shutil.rmtree(target, ignore_errors=True)  # left by a build that failed
     shutil.copytree(REPOSITORY, target, symlinks=True, ignore=skipped)
     return target

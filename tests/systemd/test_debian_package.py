@@ -179,7 +179,7 @@ def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run(f"seq {2 * RECORDS + 1} {3 * RECORDS} | kcat -P -b {host.address} -t orders; tierd copy --wait --roll")
     host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
 
-    host.run("cp -r new /tmp/same-release")
+    host.run(f"cp -r new /tmp/same-release; {debian.PYTHON}/bin/python3 -m venv --clear /opt/tierd")
     host.run("/opt/tierd/bin/pip install -c constraints.txt .", "/tmp/same-release")
     status = host.follow("start/install.md", "Switching from the package back to pip")
     assert status.startswith(f"OK: tierd {__version__}")

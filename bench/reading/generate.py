@@ -124,7 +124,7 @@ def generate(topic: Topic, open_store: Callable[[str], Any], keys: Keys) -> None
                 topics=(TopicStart(topic=TOPIC, topic_id=TOPIC_ID, first_append=first_append),),
             )
             put_claim(store, keys, claim)
-    with ProcessPoolExecutor(min(len(partitions), os.cpu_count() or 1), get_context("fork")) as processes:
+    with ProcessPoolExecutor(min(len(partitions), os.cpu_count() or 1), get_context("spawn")) as processes:
         list(processes.map(partial(_write_partition, topic, open_store, keys), partitions))
 
 

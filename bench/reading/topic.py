@@ -78,7 +78,7 @@ class Topic:
 
     def encode_segment(self, partition: int, segment: int, epoch: int) -> Iterator[tuple[BatchHeader, bytearray]]:
         """Yield the batches of a segment, each with its header. Only the encoded header has the CRC."""
-        rng = random.Random(partition << 32 | segment)
+        rng = random.Random(f"{partition}/{segment}")
         for number in range(segment * self.segment_batches, (segment + 1) * self.segment_batches):
             payload = self._encode_payload(rng, has_rare_key=partition == 0 and number in self.rare_batches)
             header = BatchHeader(

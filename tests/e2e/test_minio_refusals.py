@@ -42,7 +42,7 @@ def test_wrong_secret_is_shown(tmp_path, capsys, minio_bucket):
 @pytest.mark.timeout(2 * SCANNER_S)
 def test_retention_frees_a_bucket_at_its_quota(tmp_path, capsys, minio_server):
     bucket = in_s3(minio_server, "quota")
-    sets = ("--set", "log.retention.check.interval.ms=1s", "--set", "segment.bytes=1MiB")
+    sets = ("--set=log.retention.check.interval.ms=1s", "--set=segment.bytes=1MiB", "--set=remote.compression=none")
     with running(tmp_path / "data", bucket.url, *bucket.set_args, *HTTP, *sets, env=bucket.env) as daemon:
         daemon_ops.fill(daemon, "orders", 6)
         daemon_ops.copy(daemon, roll=True)

@@ -192,7 +192,9 @@ def test_earlier_release_leaves_the_snapshots_alone(kafka: Kafka, archived: Arch
     with watching(kafka, tmp_path, "watch.topics.include=c-*") as new:
         new.run_command("copy", "--wait")
     files = archived.backdate()
-    old = WatchDaemon(tmp_path / "old", new.remote, new.state, new.extra, env, kafka_config=kafka.configuration)
+    old = WatchDaemon(
+        tmp_path / "old", new.remote, tmp_path / "old-state", new.extra, env, kafka_config=kafka.configuration
+    )
     try:
         old.start().run_command("copy", "--wait")
         swept = old.run_command("sweep")

@@ -2,12 +2,14 @@
 
 import json
 import time
+from contextlib import closing
 from pathlib import Path
 
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
+from tierd.reader.catalog.catalog import IN_MEMORY, Catalog
 from tierd.reader.inventory.recovery_point import RecoveryReader
 from tierd.reader.wal.mirror_section_reader import find_sections
 from tierd.reader.wal.tail import read_wal_tail
@@ -23,13 +25,14 @@ def await_recovery_point(mirror):
     """Wait until a consistent cut is after this call. In an idle mirror, that takes until the next node report."""
     after_ms = time.time() * 1000 + MAX_CLOCK_SKEW_MS
     bucket = in_folder(Path(mirror.remote.removeprefix("file:"))).bucket
-    reader = RecoveryReader(bucket, None, SystemClock())
 
     def has_passed():
         time.sleep(_POLL_S)
         return (reader.read(()).time_ms or 0) > after_ms
 
-    until("the recovery point", has_passed, timeout_s=100)
+    with closing(Catalog.open(IN_MEMORY)) as catalog:
+        reader = RecoveryReader(bucket, catalog, SystemClock())
+        until("the recovery point", has_passed, timeout_s=100)
 
 
 def await_logged_offset(mirror, offset):

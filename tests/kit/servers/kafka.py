@@ -66,6 +66,7 @@ LOADING = tuple(
 _WARNING = re.compile("WARN|ERROR|Recovering unflushed|[Rr]ebuilding (?!producer state)|[Cc]orrupt|[Tt]runcat")
 _HARMLESS = re.compile(
     "controller activation|log.cleaner.enable` is deprecated|"
+    "^WARNING: |"  # from the JVM, about deprecated methods that Kafka calls
     # coordinators start loading during the first leader epoch, and then restart
     "Stopped loading .* no longer the leader"
 )

@@ -158,7 +158,7 @@ def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, r
     run_with_tierer(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
 
 
-def test_compression_is_off_by_default(tmp_path: Path) -> None:
+def test_segments_are_stored_unchanged_without_compression(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         await harness.open(run_identity())

@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -54,6 +55,7 @@ def packages():
         for child, commit in (("old", PIP_RELEASE), ("new", "HEAD")):
             output_of("git", "-C", REPOSITORY, "archive", "-o", folder / f"{child}.tar", commit)
             output_of("tar", "-xf", folder / f"{child}.tar", "-C", folder / child)
+        output_of(sys.executable, "-m", "pip", "wheel", "-c", REPOSITORY / "constraints.txt", "-w", folder, "lz4")
         yield folder
 
 
@@ -180,6 +182,7 @@ def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
 
     host.run(f"cp -r new /tmp/same-release; {debian.PYTHON}/bin/python3 -m venv --clear /opt/tierd")
+    host.run("/opt/tierd/bin/pip install lz4-*.whl")  # the host has no compiler
     host.run("/opt/tierd/bin/pip install -c constraints.txt .", "/tmp/same-release")
     status = host.follow("start/install.md", "Switching from the package back to pip")
     assert status.startswith(f"OK: tierd {__version__}")

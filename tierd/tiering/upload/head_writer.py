@@ -280,8 +280,7 @@ def is_obsolete(catalog: Catalog, topic_id: Uuid, error: Exception) -> bool:
     """Whether a write concerns a deleted topic whose name is too long for the server: no such object exists."""
     if not isinstance(error, RequestRefused) or not is_limit_error(error.key, error.code):
         return False
-    row = catalog.topic(topic_id)
-    return row is not None and row[0].deleted_ms is not None
+    return catalog.is_topic_deleted(topic_id)
 
 
 def known_gaps(catalog: Catalog, part: PartitionId) -> tuple[Gap, ...]:

@@ -169,6 +169,15 @@ def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Pat
         assert traffic.digest(read) == traffic.digest(topic.sent[:end])
 
 
+def test_formerly_compacted_topic_is_archived_before_retention(kafka: Kafka, tmp_path: Path) -> None:
+    topic = Topic(kafka, "turned", cleanup_policy="compact", min_compaction_lag_ms=str(2**40)).fill()
+    with watching(kafka, tmp_path, "watch.topics.include=turned", "watch.rescan.interval.ms=1s") as watcher:
+        watcher.run_command("copy", "--wait")
+        alter(kafka, "turned", cleanup_policy="delete", retention_bytes="50000")
+        until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
+        topic.must_be_archived(watcher)
+
+
 def test_segments_closed_before_an_unobserved_deletion_are_archived_as_unverified(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "deleted").fill()
     with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:

@@ -66,7 +66,9 @@ LOADING = tuple(
 _WARNING = re.compile("WARN|ERROR|Recovering unflushed|[Rr]ebuilding (?!producer state)|[Cc]orrupt|[Tt]runcat")
 _HARMLESS = re.compile(
     "controller activation|log.cleaner.enable` is deprecated|"
-    "^WARNING: |"  # from the JVM, about deprecated methods that Kafka calls
+    # the JVM's notices that Kafka calls a deprecated method and loads native libraries
+    "^WARNING: (.*sun.misc.Unsafe|Please consider reporting this to the maintainers)|"
+    "^WARNING: (.*java.lang.System|Use --enable-native-access|Restricted methods will be blocked)|"
     # coordinators start loading during the first leader epoch, and then restart
     "Stopped loading .* no longer the leader"
 )

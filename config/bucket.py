@@ -18,6 +18,10 @@ NONE, CUSTOMER = "none", "customer"
 KMS = ("aws:kms", "aws:kms:dsse")
 FROZEN = frozenset({"GLACIER", "DEEP_ARCHIVE"})
 """Storage classes whose objects must be restored before they can be read."""
+COLD = frozenset(
+    {*FROZEN, "STANDARD_IA", "ONEZONE_IA", "GLACIER_IR", "NEARLINE", "COLDLINE", "ARCHIVE", "Cool", "Cold", "Archive"}
+)
+"""The storage classes of S3, Google Cloud Storage and Azure that charge for a read and for an early delete."""
 MAY_NEED_RESTORE = frozenset({*FROZEN, "INTELLIGENT_TIERING"})
 AWS_STORAGE_CLASSES = ("STANDARD", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR", *sorted(FROZEN))
 

@@ -161,6 +161,11 @@ RULES: tuple[TopicRule, ...] = (
         "Consumers wait for the same.",
     ),
     _rule(
+        "tierd.archive.compact",
+        Boolean(),
+        "In mirror and watch mode, compact the archive of a topic that Kafka compacts, instead of keeping its history.",
+    ),
+    _rule(
         "tierd.archive.max.age.ms",
         _NO_LIMIT_MS,
         "Age at which the active segment rolls so that it can be uploaded; in watch mode, at which its stable part is "
@@ -174,8 +179,9 @@ RULES: tuple[TopicRule, ...] = (
     _rule(
         "tierd.delete.delay.ms",
         Number(0, unit=MILLIS),
-        "How long expired data and deleted topics remain in the bucket.",
+        "How long expired data, deleted topics and replaced segments remain in the bucket.",
     ),
+    _rule("tierd.merge.enable", Boolean(), "Merge small adjacent segments in the bucket once a day."),
     _ignored_rule("compression.gzip.level", Number(-1, 9), -1, "gzip level."),
     _ignored_rule("compression.lz4.level", Number(1, 17), 9, "lz4 level."),
     _ignored_rule("compression.zstd.level", Number(-131072, 22), 3, "zstd level."),

@@ -47,9 +47,11 @@ class TopicSettings:
     segment_jitter_ms: int = 0
     segment_ms: int | None = 7 * DAY_MS
     tierd_acks_durability: str = "disk"
+    tierd_archive_compact: bool = False
     tierd_archive_max_age_ms: int | None = HOUR_MS
     tierd_copy_lag_ms: int = 0
     tierd_delete_delay_ms: int = DAY_MS
+    tierd_merge_enable: bool = True
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle only the differences from the defaults, because every partition's view repeats its settings."""

@@ -62,7 +62,10 @@ class ObjectInfo:
     metadata: Mapping[str, str] | None = None
     """User metadata with lowercase names. None if unknown: listings omit it, and copy tools lose it."""
     storage_class: str | None = field(default=None, compare=False)
-    """The S3 storage class or Azure access tier, as the server spells it. Only their listings have it."""
+    """The S3 storage class or Azure access tier, as the server spells it. A HEAD omits S3's default."""
+    locked_until_ms: int | None = field(default=None, compare=False)
+    """The end of its Object Lock or immutability policy. Listings have neither this nor `has_legal_hold`."""
+    has_legal_hold: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,9 +37,9 @@ class NewerFormat(CorruptFile):
     """The object was written by a newer tierd. Upgrade, or use another prefix."""
 
 
-def check_version(version: int, where: str) -> None:
-    if version > VERSION:
-        raise NewerFormat(where, 0, f"format version {version} is newer than {VERSION}; upgrade tierd")
+def check_version(version: int, where: str, newest: int = VERSION) -> None:
+    if version > newest:
+        raise NewerFormat(where, 0, f"format version {version} is newer than {newest}; upgrade tierd")
 
 
 def _read_id(raw: object) -> Uuid:
@@ -59,10 +59,14 @@ Id = Annotated[
 class DocumentCodec[T]:
     """Encodes, parses, reads and writes one type of document, of at most *max_bytes*.
 
-    The schema is built on first use, because most processes need only a few types of document.
+    The schema is built on first use, because most processes need only a few types of document. A value for which
+    *needs_version_two* holds is written with that version, so that a release which would misread it refuses it.
     """
 
-    def __init__(self, shape: type[T], max_bytes: int = MAX_DOCUMENT_BYTES) -> None:
+    def __init__(
+        self, shape: type[T], max_bytes: int = MAX_DOCUMENT_BYTES, needs_version_two: Callable[[T], bool] | None = None
+    ) -> None:
+        self._needs_version_two = needs_version_two
         self._shape = shape
         self._max_bytes = max_bytes
 
@@ -77,7 +81,8 @@ class DocumentCodec[T]:
     def encode(self, value: T) -> bytes:
         """Return compact JSON with the version as its first field."""
         body = self._adapter.dump_json(value)
-        return b'{"version":%d,' % VERSION + body[1:]
+        version = 2 if self._needs_version_two is not None and self._needs_version_two(value) else VERSION
+        return b'{"version":%d,' % version + body[1:]
 
     def encode_within_limits(self, value: T, where: str) -> bytes:
         """Like `encode`, but raise LimitExceeded if `parse` would refuse the result."""
@@ -96,7 +101,7 @@ class DocumentCodec[T]:
             document = from_json(raw)  # validating the text instead would copy the document for each missing field
         except ValueError as error:
             raise CorruptFile(where, 0, f"not JSON: {error}") from error
-        check_version(_read_version(document, where), where)
+        check_version(_read_version(document, where), where, VERSION if self._needs_version_two is None else 2)
         return self.validate(document, where)
 
     def validate(self, document: object, where: str) -> T:

@@ -23,6 +23,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
 from tierd.remote.format.documents import DocumentCodec, Id, NewerFormat, OnCorrupt
 from tierd.remote.format.head_pages import HeadEntry, Page, paginate, parse_page
+from tierd.remote.format.rewrites import RewriteState
 from tierd.remote.format.version_links import VersionLink, extend_chain, start_chain
 from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import HeadKey, Keys
@@ -227,6 +228,8 @@ class HeadFields:
     """When a node first recorded `ended_at`. Without it, `updated_ms` is the bound."""
     may_end_later: bool = False
     """Whether only followers have recorded `ended_at`, and the later offsets are not reported as unverified yet."""
+    rewrites: RewriteState | None = None
+    """How far the segments are merged and compacted. None if an earlier release may have uploaded any of them."""
     pages: tuple[Page, ...] = field(default=(), compare=False)
     """The pages that hold the older entries. `update_head` sets this field."""
     link: VersionLink | None = field(default=None, compare=False)
@@ -236,6 +239,10 @@ class HeadFields:
     def end_offset(self) -> int:
         """The offset at which the archive ends. It is never below the log start offset."""
         return max(self.copied_to or 0, self.log_start)
+
+    @property
+    def has_rewritten(self) -> bool:
+        return self.rewrites is not None and self.rewrites.has_rewritten
 
     @property
     def stored_from(self) -> int:
@@ -306,7 +313,7 @@ class CorruptPageOfRequiredHead(CorruptFile):
         self.refusal = refusal
 
 
-HEAD = DocumentCodec(Head)
+HEAD = DocumentCodec(Head, needs_version_two=lambda head: head.has_rewritten)
 
 
 PageTest = Callable[[Page], bool]

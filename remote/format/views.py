@@ -11,6 +11,7 @@ from tierd.base.clock import format_utc
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap, uncovered
 from tierd.base.text import printable
+from tierd.remote.format.rewrites import NO_REWRITES, RewriteState
 
 
 # --- Describes which Kafka hosts still have offsets that the bucket lacks.
@@ -127,6 +128,7 @@ class RemotePartition:
     leader_epoch: int | None
     """The highest leader epoch in the committed segments."""
     deleting_bytes: int = 0
+    rewrites: RewriteState = NO_REWRITES
     lost: tuple[tuple[int, int], ...] = ()
     """The ranges [start, stop) that were uploaded, but are missing from the bucket."""
     rotten_head: str | None = None
@@ -151,7 +153,6 @@ class WaitReason(StrEnum):
     UNFLUSHED = "unflushed"
     OPEN_TRANSACTION = "pinned"
     CLEANING = "cleaning"
-    UNCLEANED = "uncleaned"
     LAG = "lag"
     COPYING = "copying"
     QUOTA = "quota"

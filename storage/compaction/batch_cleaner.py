@@ -49,8 +49,8 @@ class CleaningRules:
     delete_retention_ms: int
     round_stop: int
     """The end offset of the run. The batch before it is kept even if it is empty, to preserve that offset."""
-    keep_deletes: bool
-    """Keep all markers and each key's latest tombstone, because older data exists that compaction cannot reach."""
+    keep_deletes_from: int
+    """Keep the markers and each key's latest tombstone from this offset on, because what they hide may still exist."""
     last_batches: Mapping[int, LastBatch] = field(default_factory=dict)
 
 
@@ -64,6 +64,8 @@ class BatchCleaner:
         self._offsets = offsets
         self._transactions = transactions
         self._rules = rules
+        self._is_obsolete = False
+        """Whether none of the last batch's records is needed, whatever their keys."""
         self.aborted: AbortedEntry | None = None
         """The `.txnindex` entry for the last batch cleaned, if that is an abort marker."""
 
@@ -73,22 +75,39 @@ class BatchCleaner:
         self.aborted = None
         if header.control:
             return self._clean_control(batch, header, where)
-        if self._transactions.on_data(header):
-            return self._empty_or_remove(header)
-        return self._clean_data(batch, header, where)
+        self._is_obsolete = self._transactions.on_data(header)
+        return self._empty_or_remove(header) if self._is_obsolete else self._clean_data(batch, header, where)
+
+    def select_needed(self, header: BatchHeader, records: list[RawRecord]) -> list[RawRecord]:
+        """Return the *records* of the last batch cleaned that must remain, by looking up each key."""
+        if self._is_obsolete:
+            return []
+        if header.control:
+            return records
+        return self._without_expired(header, self._select_latest(records, header.base_offset))
+
+    def _has_expired_deletes(self, header: BatchHeader) -> bool:
+        has_passed_horizon = header.delete_horizon and header.base_timestamp_ms <= self._rules.now_ms
+        return has_passed_horizon and header.next_offset <= self._rules.keep_deletes_from
+
+    def _without_expired(self, header: BatchHeader, records: list[RawRecord]) -> list[RawRecord]:
+        if not self._has_expired_deletes(header):
+            return records
+        return [record for record in records if record[3] or header.base_offset + record[0] >= self._offsets.stop]
 
     def _clean_control(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
         idle = self._transactions.on_control(header, batch, where)
-        if self._rules.keep_deletes or not idle:
+        self._is_obsolete = idle and self._has_expired_deletes(header)
+        if header.next_offset > self._rules.keep_deletes_from or not idle:
             self.aborted = self._transactions.entry_of(header.last_offset)
             return batch
-        if not header.count or (header.delete_horizon and header.base_timestamp_ms <= self._rules.now_ms):
+        if not header.count or self._is_obsolete:
             return self._empty_or_remove(header)
         if header.delete_horizon:
             return batch
         payload = decompress_payload(batch, header, where)
         markers = RetainedRecords.of(parse_raw_records(payload, header.count, where))
-        return self._rewrite(header, payload, markers, self._horizon_ms)
+        return _rewrite(header, payload, markers, self._horizon_ms)
 
     def _clean_data(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
         offsets, base, count = self._offsets, header.base_offset, header.count
@@ -113,22 +132,19 @@ class BatchCleaner:
         if not valued:
             return self._clean_records(batch, header, payload, kept)
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
-        return self._rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
+        return _rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
 
     def _clean_records(
         self, batch: memoryview, header: BatchHeader, payload: bytes, kept: list[RawRecord]
     ) -> memoryview | bytes | None:
         """Return the batch with only the records in *kept*, applying the delete horizon to tombstones."""
-        if header.delete_horizon and self._rules.now_ms >= header.base_timestamp_ms and not self._rules.keep_deletes:
-            kept = [record for record in kept if record[3] or header.base_offset + record[0] >= self._offsets.stop]
+        kept = self._without_expired(header, kept)
         if not kept:
             return self._empty_or_remove(header)
         horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
         if horizon_ms is None and not all([record[3] for record in kept]):
-            return self._rewrite(header, payload, RetainedRecords.of(kept), self._horizon_ms)
-        return (
-            batch if len(kept) == header.count else self._rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
-        )
+            return _rewrite(header, payload, RetainedRecords.of(kept), self._horizon_ms)
+        return batch if len(kept) == header.count else _rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
 
     def _select_latest(self, records: list[RawRecord], base: int) -> list[RawRecord]:
         stop, latest = self._offsets.stop, self._offsets.latest([record[2] or b"" for record in records])
@@ -143,50 +159,97 @@ class BatchCleaner:
         return min(self._rules.now_ms + self._rules.delete_retention_ms, int64.MAX)
 
     def _empty_or_remove(self, header: BatchHeader) -> bytes | None:
-        if not (self._is_last_of_producer(header) or header.next_offset == self._rules.round_stop):
-            return None
-        return _encode(
-            replace(
-                header,
-                size_bytes=HEADER_BYTES,
-                attributes=header.attributes & ~(CODEC_MASK | DELETE_HORIZON),
-                base_timestamp_ms=-1,
-                count=0,
-            ),
-            b"",
+        is_needed = (
+            _is_last_of_producer(header, self._rules.last_batches) or header.next_offset == self._rules.round_stop
         )
+        return empty_batch(header) if is_needed else None
 
-    def _is_last_of_producer(self, header: BatchHeader) -> bool:
-        last = self._rules.last_batches.get(header.producer_id) if header.has_producer else None
-        if last is None:
-            return False
-        if last.last_offset is not None:
-            return header.last_offset == last.last_offset
-        return header.control and header.producer_epoch == last.epoch
 
-    def _rewrite(self, header: BatchHeader, payload: bytes, kept: RetainedRecords, horizon_ms: int | None) -> bytes:
-        """Rewrite the batch with only *kept*, preserving its offsets, sequence, producer and codec. The base timestamp
-        becomes *horizon_ms* if that is given, and otherwise the first retained record's timestamp."""
-        if header.log_append_time:
-            latest_ms = header.max_timestamp_ms
-            base_ms = latest_ms if horizon_ms is None else horizon_ms
-            records = kept.copy(payload, delta_ms=latest_ms - base_ms)
-        else:
-            times = [int64.wrap(header.base_timestamp_ms + delta_ms) for delta_ms in kept.times]
-            latest_ms, base_ms = max(times), times[0] if horizon_ms is None else horizon_ms
-            records = kept.copy(payload, shift_ms=header.base_timestamp_ms - base_ms)
-        packed = compress(header.codec, records)
-        return _encode(
-            replace(
-                header,
-                size_bytes=HEADER_BYTES + len(packed),
-                attributes=header.attributes & ~DELETE_HORIZON | (0 if horizon_ms is None else DELETE_HORIZON),
-                base_timestamp_ms=base_ms,
-                max_timestamp_ms=latest_ms,
-                count=len(kept.times),
-            ),
-            packed,
-        )
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErasedKeys:
+    """Selects the records below the offset *stop* that have certain keys, of which it holds only salted hashes."""
+
+    salt: bytes
+    digests: frozenset[bytes]
+    stop: int
+
+    @classmethod
+    def of(cls, keys: Iterable[bytes], salt: bytes, stop: int) -> ErasedKeys:
+        return cls(salt=salt, digests=frozenset(hash_erased_key(key, salt) for key in keys), stop=stop)
+
+    def selects(self, offset: int, key: bytes | None) -> bool:
+        return key is not None and offset < self.stop and hash_erased_key(key, self.salt) in self.digests
+
+
+def hash_erased_key(key: bytes, salt: bytes) -> bytes:
+    return blake2b(key, digest_size=_HASH_BYTES, salt=salt).digest()
+
+
+class BatchEraser:
+    """Like `BatchCleaner`, but removes the records of the erased keys, including aborted ones, and no others."""
+
+    aborted: AbortedEntry | None = None
+    """Always None, because the transaction index stays as it is."""
+
+    def __init__(self, keys: ErasedKeys, last_batches: Mapping[int, LastBatch]) -> None:
+        self._keys = keys
+        self._last_batches = last_batches
+
+    def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
+        if header.control or header.base_offset >= self._keys.stop:
+            return batch
+        payload = decompress_payload(batch, header, where)
+        kept = self.select_needed(header, parse_raw_records(payload, header.count, where))
+        if len(kept) == header.count:
+            return batch
+        if kept:
+            horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
+            return _rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
+        is_needed = header.transactional or _is_last_of_producer(header, self._last_batches)
+        return empty_batch(header) if is_needed else None
+
+    def select_needed(self, header: BatchHeader, records: list[RawRecord]) -> list[RawRecord]:
+        return [record for record in records if not self._keys.selects(header.base_offset + record[0], record[2])]
+
+
+def empty_batch(header: BatchHeader) -> bytes:
+    """Return a batch without records that has the offsets and the producer of *header*."""
+    attributes = header.attributes & ~(CODEC_MASK | DELETE_HORIZON)
+    return _encode(replace(header, size_bytes=HEADER_BYTES, attributes=attributes, base_timestamp_ms=-1, count=0), b"")
+
+
+def _is_last_of_producer(header: BatchHeader, last_batches: Mapping[int, LastBatch]) -> bool:
+    last = last_batches.get(header.producer_id) if header.has_producer else None
+    if last is None:
+        return False
+    if last.last_offset is not None:
+        return header.last_offset == last.last_offset
+    return header.control and header.producer_epoch == last.epoch
+
+
+def _rewrite(header: BatchHeader, payload: bytes, kept: RetainedRecords, horizon_ms: int | None) -> bytes:
+    """Rewrite the batch with only *kept*, preserving its offsets, sequence, producer and codec. The base timestamp
+    becomes *horizon_ms* if that is given, and otherwise the first retained record's timestamp."""
+    if header.log_append_time:
+        latest_ms = header.max_timestamp_ms
+        base_ms = latest_ms if horizon_ms is None else horizon_ms
+        records = kept.copy(payload, delta_ms=latest_ms - base_ms)
+    else:
+        times = [int64.wrap(header.base_timestamp_ms + delta_ms) for delta_ms in kept.times]
+        latest_ms, base_ms = max(times), times[0] if horizon_ms is None else horizon_ms
+        records = kept.copy(payload, shift_ms=header.base_timestamp_ms - base_ms)
+    packed = compress(header.codec, records)
+    return _encode(
+        replace(
+            header,
+            size_bytes=HEADER_BYTES + len(packed),
+            attributes=header.attributes & ~DELETE_HORIZON | (0 if horizon_ms is None else DELETE_HORIZON),
+            base_timestamp_ms=base_ms,
+            max_timestamp_ms=latest_ms,
+            count=len(kept.times),
+        ),
+        packed,
+    )
 
 
 def _encode(header: BatchHeader, payload: bytes) -> bytes:

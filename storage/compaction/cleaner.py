@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.files import Disk
@@ -61,13 +62,14 @@ class Cleaner:
             now_ms=job.now_ms,
             delete_retention_ms=job.delete_retention_ms,
             round_stop=job.stop,
-            keep_deletes=job.keep_deletes,
+            keep_deletes_from=job.keep_deletes_from,
             last_batches={last.producer_id: last for last in job.last_batches},
         )
         cleaner = BatchCleaner(offsets, TransactionTracker(job.aborted), rules)
         reached = [source for source in job.sources if source.base < offsets.stop]
-        planned = group_segments(list(map(self._sized, reached)), job.segment_bytes, job.index_bytes)
-        self._clean_groups([[sized.source for sized in group] for group in planned], cleaner)
+        uploaded = [[source] for source in reached if source.base < job.uploaded_to]
+        planned = group_segments(list(map(self._sized, reached[len(uploaded) :])), job.segment_bytes, job.index_bytes)
+        self._clean_groups(uploaded + [[sized.source for sized in group] for group in planned], cleaner)
         before = sum(source.size_bytes for source in reached)
         return CleanReport(cleaned_to=offsets.stop, bytes_before=before, bytes_after=self._bytes_after)
 
@@ -79,27 +81,10 @@ class Cleaner:
         offsets = OffsetMap(job.memory_bytes, job.first_dirty)
         transactions = TransactionTracker(job.aborted)
         for source in job.sources:
-            if source.next_base <= job.first_dirty:
-                continue
-            for header, batch in self._batches(source):
-                if not self._map_batch(header, batch, offsets, transactions):
-                    return offsets
-            offsets.stop = source.next_base
+            is_dirty = source.next_base > job.first_dirty
+            if is_dirty and not map_source(job.directory, source, offsets, transactions, self._stopping):
+                break
         return offsets
-
-    def _map_batch(
-        self, header: BatchHeader, batch: memoryview, offsets: OffsetMap, transactions: TransactionTracker
-    ) -> bool:
-        """Add a batch to the map. Return False if the map is full."""
-        where = str(self._job.directory)
-        if header.is_legacy:
-            header, batch = _as_v2(header, batch, where)
-        if header.control:
-            transactions.on_control(header, batch, where)
-        elif not transactions.on_data(header) and not _map_keys(batch, header, offsets, where):
-            return False
-        offsets.stop = max(offsets.stop, header.next_offset)
-        return True
 
     # -- second pass --
 
@@ -135,7 +120,7 @@ class Cleaner:
         out = CleanedSegmentWriter(self._disk, job.directory, base, job.index_interval_bytes)
         try:
             for source in sources:
-                self._clean_source(source, cleaner, out)
+                clean_source(job.directory, source, cleaner, out, self._stopping)
         except BaseException:
             out.close()
             remove_marked_files(self._disk, job.directory, base, Mark.CLEANED)
@@ -157,40 +142,78 @@ class Cleaner:
             has_txn_index=out.has_txn_index,
         )
 
-    def _clean_source(self, source: SourceSegment, cleaner: BatchCleaner, out: CleanedSegmentWriter) -> None:
-        where = self._path(source, Suffix.LOG)
-        for header, batch in self._batches(source):
-            v2_header, v2_batch = _as_v2(header, batch, where) if header.is_legacy else (header, batch)
-            kept = cleaner.clean(v2_batch, v2_header, where)
-            if kept is v2_batch:
-                kept = batch
-            if kept is not None:
-                out.append(kept, header if kept is batch else parse_header(kept))
-            if cleaner.aborted is not None:
-                out.note_aborted(cleaner.aborted)
-
-    # -- files --
-
-    def _batches(self, source: SourceSegment) -> Iterator[tuple[BatchHeader, memoryview]]:
-        """Yield every batch of a segment, checking CRCs. Raise CorruptFile unless the whole segment is valid."""
-        path = self._path(source, Suffix.LOG)
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            scan = scan_segment(fd, source.size_bytes, source.base, path)
-            for _, header in scan:
-                if self._stopping():
-                    raise CleaningStopped(f"compaction of {path} was cancelled")
-                yield header, scan.batch(header)
-            scan.require_whole()
-        finally:
-            os.close(fd)
-
     def _sized(self, source: SourceSegment) -> SizedSegment:
         index, times = (os.stat(self._path(source, kind)).st_size for kind in (Suffix.INDEX, Suffix.TIME_INDEX))
         return SizedSegment(source, index, times)
 
     def _path(self, source: SourceSegment, suffix: Suffix) -> str:
         return str(self._job.directory / segment_file(source.base, suffix))
+
+
+class BatchFilter(Protocol):
+    """The interface of `BatchCleaner`."""
+
+    @property
+    def aborted(self) -> AbortedEntry | None: ...
+
+    def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None: ...
+
+
+def iter_source(
+    directory: Path, source: SourceSegment, stopping: Callable[[], bool]
+) -> Iterator[tuple[BatchHeader, memoryview]]:
+    """Yield every batch of a segment, checking CRCs. Raise CorruptFile unless the whole segment is valid."""
+    path = str(directory / segment_file(source.base, Suffix.LOG))
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        scan = scan_segment(fd, source.size_bytes, source.base, path)
+        for _, header in scan:
+            if stopping():
+                raise CleaningStopped(f"compaction of {path} was cancelled")
+            yield header, scan.batch(header)
+        scan.require_whole()
+    finally:
+        os.close(fd)
+
+
+def map_source(
+    directory: Path,
+    source: SourceSegment,
+    offsets: OffsetMap,
+    transactions: TransactionTracker,
+    stopping: Callable[[], bool],
+) -> bool:
+    """Add the committed keys of a segment to the map. Return False if the map is full."""
+    where = str(directory)
+    for stored_header, stored in iter_source(directory, source, stopping):
+        header, batch = _as_v2(stored_header, stored, where) if stored_header.is_legacy else (stored_header, stored)
+        if header.control:
+            transactions.on_control(header, batch, where)
+        elif not transactions.on_data(header) and not _map_keys(batch, header, offsets, where):
+            return False
+        offsets.stop = max(offsets.stop, header.next_offset)
+    offsets.stop = source.next_base
+    return True
+
+
+def clean_source(
+    directory: Path,
+    source: SourceSegment,
+    cleaner: BatchFilter,
+    out: CleanedSegmentWriter,
+    stopping: Callable[[], bool],
+) -> None:
+    """Append what *cleaner* keeps of a segment to *out*."""
+    where = str(directory / segment_file(source.base, Suffix.LOG))
+    for header, batch in iter_source(directory, source, stopping):
+        v2_header, v2_batch = _as_v2(header, batch, where) if header.is_legacy else (header, batch)
+        kept = cleaner.clean(v2_batch, v2_header, where)
+        if kept is v2_batch:
+            kept = batch
+        if kept is not None:
+            out.append(kept, header if kept is batch else parse_header(kept))
+        if cleaner.aborted is not None:
+            out.note_aborted(cleaner.aborted)
 
 
 def _as_v2(header: BatchHeader, batch: memoryview, where: str) -> tuple[BatchHeader, memoryview]:
@@ -291,10 +314,16 @@ class CleanedSegmentWriter:
 
     def finish(self, append_ms: int) -> None:
         """Make the segment and its indexes durable, with *append_ms* as its mtime. Raises DiskFull, OSError."""
-        self._write()
+        suffixes = self.write_all()
         self._disk.set_mtime(self._path(Suffix.LOG), append_ms)
         self._file.fsync()
         self.close()
+        for suffix in suffixes:
+            self._disk.fsync_file(self._path(suffix))
+
+    def write_all(self) -> list[Suffix]:
+        """Write the rest of the log and its indexes, and return the kinds of the indexes. Raises DiskFull, OSError."""
+        self._write()
         self._builder.note_time()
         contents = {
             Suffix.INDEX: self._builder.offsets.to_bytes(),
@@ -304,7 +333,7 @@ class CleanedSegmentWriter:
             contents[Suffix.TXN_INDEX] = encode_txn_index(self._aborted)
         for suffix, raw in contents.items():
             self._disk.write_new(self._path(suffix), raw)
-            self._disk.fsync_file(self._path(suffix))
+        return list(contents)
 
     def close(self) -> None:
         self._file.close()

@@ -4,6 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tierd.base.clock_guard import ClockGuard
+from tierd.config.topic_settings import TopicSettings
 from tierd.storage.compaction.batch_cleaner import LastBatch
 from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.view import PartitionView, SegmentView
@@ -35,8 +37,10 @@ class CleanJob:
     segment_bytes: int
     index_bytes: int
     index_interval_bytes: int
-    keep_deletes: bool
-    """Keep all markers and each key's latest tombstone, because older records exist or the clock is in doubt."""
+    keep_deletes_from: int
+    """Keep the markers and each key's latest tombstone from this offset on, because what they hide may still exist."""
+    uploaded_to: int = 0
+    """The segments that start below this offset are not joined, so that each is evicted when its records are due."""
     aborted: tuple[AbortedEntry, ...]
     """All aborted transactions that overlap the sources."""
     last_batches: tuple[LastBatch, ...]
@@ -71,7 +75,7 @@ class CleanReport:
 
 # --- Decides whether and how far to compact a partition. The functions are pure.
 # Two rules are added to Kafka's. Unflushed segments are not compacted, so that no file is replaced during its flush.
-# Uploaded segments are not compacted, because their remote copies cannot be rewritten.
+# Nor are the copies of segments that an earlier release has uploaded, which an upgrade must leave as they are.
 FirstTimestamp = Callable[[SegmentView], int | None]
 """Returns the max timestamp of a segment's first batch, or None. Called only if max.compaction.lag.ms is set."""
 
@@ -92,23 +96,21 @@ class CleanPlan:
         return self.dirty_bytes / (self.clean_bytes + self.dirty_bytes)
 
 
-def plan_clean(
-    view: PartitionView, copied_to: int | None, first_timestamp: FirstTimestamp, now_ms: int
-) -> CleanPlan | None:
+def plan_clean(view: PartitionView, earlier_end: int, first_timestamp: FirstTimestamp, now_ms: int) -> CleanPlan | None:
     """Return the range to compact, or None if it is neither dirty enough nor overdue."""
-    plan = find_cleanable_range(view, copied_to, now_ms)
+    plan = find_cleanable_range(view, earlier_end, now_ms)
     if plan is None or plan.ratio > view.settings.min_cleanable_dirty_ratio:
         return plan
     dirty = [segment for segment in view.closed if segment.next_base > plan.first_dirty]
     return plan if _is_overdue(view, dirty, first_timestamp, now_ms) else None
 
 
-def find_cleanable_range(view: PartitionView, copied_to: int | None, now_ms: int) -> CleanPlan | None:
+def find_cleanable_range(view: PartitionView, earlier_end: int, now_ms: int) -> CleanPlan | None:
     """Return the cleanable range regardless of its dirty ratio, or None if it has no dirty bytes. It excludes the
-    active segment, offsets from the last stable offset or flushed offset on, and segments that start below *copied_to*.
+    active segment, offsets from the last stable offset or flushed offset on, and segments below *earlier_end*.
     """
     settings = view.settings
-    segments = [segment for segment in view.closed if segment.base >= (copied_to or 0)]
+    segments = [segment for segment in view.closed if segment.base >= earlier_end]
     if not settings.compacted or not segments:
         return None
     start = segments[0].base
@@ -131,6 +133,15 @@ def find_cleanable_range(view: PartitionView, copied_to: int | None, now_ms: int
         dirty_bytes=dirty_bytes,
         clean_bytes=clean_bytes,
     )
+
+
+def find_settled_before_ms(settings: TopicSettings, guard: ClockGuard) -> int:
+    """Return the time by which a record must have left both tiers, so that its tombstone or marker may be removed now.
+
+    A consumer that has read it has `delete.retention.ms` to reach the tombstone, and its object has a delete delay.
+    """
+    wait_ms = max(settings.delete_retention_ms, settings.tierd_delete_delay_ms)
+    return guard.expiry_time_ms(wait_ms) - wait_ms if guard.check().is_trusted else -1
 
 
 def _first_too_recent(dirty: Sequence[SegmentView], before_ms: int) -> int:

@@ -55,16 +55,23 @@ class LogCompaction:
         because recovery may have truncated the log."""
         self.cleaned_to = None if cleaned_to is None else min(cleaned_to, self._log.log_end)
 
-    def plan(self, copied_to: int | None, now_ms: int) -> CleanPlan | None:
+    def plan(self, earlier_end: int, now_ms: int) -> CleanPlan | None:
         """Return the range to compact now, or None. Raises CorruptFile, OSError."""
-        return plan_clean(self._log.view(), copied_to, self._first_timestamp, now_ms)
+        return plan_clean(self._log.view(), earlier_end, self._first_timestamp, now_ms)
 
-    def dirty(self, copied_to: int | None) -> CleanPlan | None:
+    def dirty(self, earlier_end: int) -> CleanPlan | None:
         """Return the cleanable range regardless of its dirty ratio, or None. Raises CorruptFile, OSError."""
-        return find_cleanable_range(self._log.view(), copied_to, self._log._context.clock.now_ms())
+        return find_cleanable_range(self._log.view(), earlier_end, self._log._context.clock.now_ms())
 
     def job(
-        self, plan: CleanPlan, *, now_ms: int, keep_deletes: bool, memory_bytes: int, reserve_bytes: int
+        self,
+        plan: CleanPlan,
+        *,
+        now_ms: int,
+        keep_deletes_from: int,
+        memory_bytes: int,
+        reserve_bytes: int,
+        uploaded_to: int = 0,
     ) -> CleanJob:
         """Collect the cleaner's inputs for *plan*. Raises CorruptFile, OSError.
 
@@ -89,7 +96,8 @@ class LogCompaction:
             segment_bytes=settings.roll_bytes,
             index_bytes=settings.segment_index_bytes,
             index_interval_bytes=settings.index_interval_bytes,
-            keep_deletes=keep_deletes or skips_segments,
+            keep_deletes_from=0 if skips_segments else keep_deletes_from,
+            uploaded_to=uploaded_to,
             aborted=self._aborted(plan.start, plan.stop),
             last_batches=self._last_batches(),
             memory_bytes=memory_bytes,

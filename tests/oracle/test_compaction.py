@@ -94,7 +94,7 @@ def cleaned_by_us(data_dir: DataDirectory) -> None:
         for log in directory.logs.values():
             log.settings = GROUPED
             assert clean(log, now_ms()) is not None
-            assert log.compaction.plan(None, now_ms()) is None
+            assert log.compaction.plan(0, now_ms()) is None
 
 
 def cleaned_by_kafka(home: Path, source: Path) -> Path:

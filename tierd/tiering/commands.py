@@ -44,8 +44,8 @@ _BLOCKING_REASONS = frozenset(
 
 
 def _is_stuck(row: UnfinishedPartition, backlog: CopyBacklog) -> bool:
-    """A segment that a producer has filled during the command may wait for compaction or a cut as usual."""
-    if row.waiting.reason in (WaitReason.UNCLEANED, WaitReason.WAL):
+    """A segment that a producer has filled during the command may wait for a cut as usual."""
+    if row.waiting.reason is WaitReason.WAL:
         return backlog.is_awaited(row.part)
     return row.waiting.reason in _BLOCKING_REASONS
 
@@ -70,18 +70,13 @@ class CopyCommand:
                 rows.append(planned_row(view, segments))
         return await self._reports.dry_run_result(rows, self._reports.unfinished(roll=roll))
 
-    async def copy(
-        self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback, roll: bool = False
-    ) -> CommandResult:
+    async def copy(self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
         """Upload all eligible segments. Without *wait*, or after a timeout, they remain queued.
 
         With *wait*, also write the heads and topic files, so that readers of the bucket see the uploaded segments.
-        With *roll*, the closed segments no longer wait for compaction.
         """
         if (refused := result_if_unclaimed(self._context.claim)) is not None:
             return refused
-        if roll:
-            self._scheduler.planner.end_compaction_waits()
         initial_failures = {part: self._scheduler.retries.failures(part) for part in self._context.views}
         initial_totals = replace(self._scheduler.totals)
         self._scheduler.retry_now()
@@ -294,12 +289,12 @@ class BacklogReports:
     def unfinished(self, *, roll: bool = False) -> list[UnfinishedPartition]:
         """Return the partitions that have a closed segment that is not uploaded, or lost offsets that are not accepted.
 
-        With *roll*, leave out the waits for compaction, which `copy --roll` would end.
+        With *roll*, leave out a running compaction, for which `copy --roll` would wait.
         """
         rows = []
         for part, view in self._context.views.items():
             waiting = self._scheduler.planner.waiting(part)
-            if roll and waiting is not None and waiting.reason in (WaitReason.UNCLEANED, WaitReason.CLEANING):
+            if roll and waiting is not None and waiting.reason is WaitReason.CLEANING:
                 waiting = self._scheduler.planner.plan(part, roll=True).waiting
             if waiting is None or not self._leaves_work(view, waiting):
                 waiting = self.find_local_loss(view)

@@ -234,8 +234,6 @@ NEXT_STEPS: Mapping[str, str] = frozendict(
         "pinned": "end the transaction: commit or abort it in its producer, or abort it with kafka-transactions.sh; "
         "its coordinator, if it has one, aborts it after transaction.timeout.ms",
         "cleaning": NOTHING,
-        "uncleaned": "wait for compaction, or upload it uncompacted with `tierd copy --wait --roll`; the topic's "
-        "max.compaction.lag.ms and tierd.archive.max.age.ms limit the wait",
         "lag": "wait, or lower the topic's tierd.copy.lag.ms",
         "copying": NOTHING,
         "quota": "wait, or raise the rate limit and run `tierd config reload`",

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from email.utils import parsedate_to_datetime
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element, ParseError, fromstring
@@ -45,7 +46,13 @@ def parse_headers(key: str, headers: Mapping[str, str]) -> ObjectInfo:
         if name.lower().startswith(_METADATA)
     }
     with parsing(key):
-        return parse_written(key, headers, int(headers["Content-Length"]), metadata)
+        locked_until = headers.get("x-ms-immutability-policy-until-date")
+        return replace(
+            parse_written(key, headers, int(headers["Content-Length"]), metadata),
+            storage_class=headers.get("x-ms-access-tier"),
+            locked_until_ms=None if locked_until is None else to_ms(locked_until),
+            has_legal_hold=headers.get("x-ms-legal-hold") == "true",
+        )
 
 
 def parse_written(key: str, headers: Mapping[str, str], size: int, metadata: Mapping[str, str]) -> ObjectInfo:

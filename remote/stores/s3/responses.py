@@ -109,7 +109,9 @@ def to_ms(when: datetime) -> int:
 def parse_object_info(key: str, response: Mapping[str, Any]) -> ObjectInfo:
     if "LastModified" not in response:
         raise RemoteUnavailable(f"{key}: the response has no Last-Modified header; check the endpoint and any proxy")
-    checksum = response.get("ChecksumCRC32C") or http_headers(response).get("x-amz-checksum-crc32c")
+    headers = http_headers(response)
+    checksum = response.get("ChecksumCRC32C") or headers.get("x-amz-checksum-crc32c")
+    locked_until = headers.get("x-amz-object-lock-retain-until-date")
     return ObjectInfo(
         key=key,
         size=response["ContentLength"],
@@ -117,6 +119,9 @@ def parse_object_info(key: str, response: Mapping[str, Any]) -> ObjectInfo:
         modified_ms=to_ms(response["LastModified"]),
         crc32c=crc.from_header(checksum),
         metadata={name.lower(): value for name, value in response.get("Metadata", {}).items()},
+        storage_class=headers.get("x-amz-storage-class"),
+        locked_until_ms=None if locked_until is None else to_ms(datetime.fromisoformat(locked_until)),
+        has_legal_hold=headers.get("x-amz-object-lock-legal-hold") == "ON",
     )
 
 

@@ -20,6 +20,7 @@ from tierd.ipc.rpc import pack, unpack
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
+from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.format.records import Record
 from tierd.storage.log.batch_validation import RecordChecks, validate_batch_bytes
 from tierd.storage.log.log import Log
@@ -42,7 +43,11 @@ def job_of(log: Log, history: KeyedWorkload, *, reserve_bytes: int = 0) -> Clean
     planned = plan(log, history.clock_ms)
     assert planned is not None
     return log.compaction.job(
-        planned, now_ms=history.clock_ms, keep_deletes=False, memory_bytes=1 << 20, reserve_bytes=reserve_bytes
+        planned,
+        now_ms=history.clock_ms,
+        keep_deletes_from=MAX_OFFSET,
+        memory_bytes=1 << 20,
+        reserve_bytes=reserve_bytes,
     )
 
 

@@ -297,7 +297,7 @@ class CompactedLogStateMachine(LogStateMachine):
         plan = compaction.plan(self.log, T0, copied_to)
         if plan is not None:
             self.model.cleaning(plan.start, plan.first_dirty, plan.stop)
-            report = compaction.clean(self.log, T0, copied_to=copied_to, disk=self.disk)
+            report = compaction.clean(self.log, T0, earlier_end=copied_to, disk=self.disk)
             assert report is not None
             assert report.cleaned_to == plan.stop
             self.model.cleaned(self.log)

@@ -10,6 +10,7 @@ from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanPlan, CleanReport
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
@@ -40,26 +41,26 @@ def flush(log: Log, *, active: bool = False) -> None:
         log.durability.flushed(job)
 
 
-def plan(log: Log, now_ms: int, copied_to: int | None = None) -> CleanPlan | None:
+def plan(log: Log, now_ms: int, earlier_end: int = 0) -> CleanPlan | None:
     flush(log)
-    return log.compaction.plan(copied_to, now_ms)
+    return log.compaction.plan(earlier_end, now_ms)
 
 
 def clean(
     log: Log,
     now_ms: int,
     *,
-    copied_to: int | None = None,
-    keep_deletes: bool = False,
+    earlier_end: int = 0,
+    keep_deletes_from: int = MAX_OFFSET,
     memory_bytes: int = MIB,
     disk: Disk | None = None,
 ) -> CleanReport | None:
     """Run one complete compaction pass, if one is due."""
-    planned = plan(log, now_ms, copied_to)
+    planned = plan(log, now_ms, earlier_end)
     if planned is None:
         return None
     job = log.compaction.job(
-        planned, now_ms=now_ms, keep_deletes=keep_deletes, memory_bytes=memory_bytes, reserve_bytes=0
+        planned, now_ms=now_ms, keep_deletes_from=keep_deletes_from, memory_bytes=memory_bytes, reserve_bytes=0
     )
     flush(log, active=True)
     report, groups = run_job(job, disk)

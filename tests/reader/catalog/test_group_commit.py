@@ -11,7 +11,8 @@ import pytest
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
-from tierd.reader.catalog.catalog import Catalog, SqliteGroupCommitter
+from tierd.reader.catalog.catalog import Catalog
+from tierd.reader.catalog.group_commit import SqliteGroupCommitter
 from tierd.storage.fs.database import open_database
 
 Write = Callable[[sqlite3.Connection], object]

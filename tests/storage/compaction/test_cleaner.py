@@ -17,6 +17,7 @@ from tierd.storage.compaction.cleaner import Cleaner, CleaningStopped
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.compression import Codec
+from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.format.records import Record
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
@@ -99,7 +100,7 @@ def test_clean_log_is_not_compacted_again(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", "2"))
     assert writer.clean()
     assert writer.log.compaction.cleaned_to == 2
-    assert writer.log.compaction.plan(None, writer.now_ms) is None
+    assert writer.log.compaction.plan(0, writer.now_ms) is None
 
 
 def test_records_of_the_active_segment_supersede_nothing(writer: Writer) -> None:
@@ -284,7 +285,7 @@ def test_tombstones_and_markers_are_kept_if_the_bucket_has_older_data(writer: Wr
     writer.put(("c", "1"), producer=(8, 0, 0), txn=True)
     writer.end(8, 1, ControlType.ABORT)
     for _ in range(3):
-        assert writer.clean(after_ms=2 * DAY_MS, copied_to=copied_to, keep_deletes=True)
+        assert writer.clean(after_ms=2 * DAY_MS, earlier_end=copied_to, keep_deletes_from=0)
     assert writer.left()[:4] == [(0, "a", "1"), (1, "b", "1"), (2, "a", None), (4, "b", "2")]
     assert markers(writer.log.directory) == [6]
     assert [one.first_offset for one in writer.log.aborted(0, 100)] == [5]
@@ -318,7 +319,7 @@ def test_cancellation_and_full_disk_leave_no_cleaned_files(writer: Writer) -> No
     writer.log.roll()
     planned = plan(writer.log, writer.now_ms)
     assert planned is not None
-    facts = {"now_ms": T0, "keep_deletes": False, "memory_bytes": 1 << 20}
+    facts = {"now_ms": T0, "keep_deletes_from": MAX_OFFSET, "memory_bytes": 1 << 20}
     job = writer.log.compaction.job(planned, reserve_bytes=1 << 60, **facts)  # type: ignore[arg-type]
     with pytest.raises(DiskFull, match="reserve"):
         Cleaner(job, PosixDisk(), lambda _: None, lambda: False).run()
@@ -346,7 +347,9 @@ def test_groups_finished_before_a_full_disk_are_reported(suffix: str, writer: Wr
         writer.log.roll()
     planned = plan(writer.log, writer.now_ms)
     assert planned is not None
-    job = writer.log.compaction.job(planned, now_ms=T0, keep_deletes=False, memory_bytes=1 << 20, reserve_bytes=0)
+    job = writer.log.compaction.job(
+        planned, now_ms=T0, keep_deletes_from=MAX_OFFSET, memory_bytes=1 << 20, reserve_bytes=0
+    )
     bases = [source.base for source in job.sources]
     reported: list[int] = []
     disk = _FullAt(f"{bases[2]:020d}.{suffix}.cleaned")

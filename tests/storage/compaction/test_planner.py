@@ -36,8 +36,8 @@ def view(sizes: list[int], settings: TopicSettings = COMPACTED, **facts: Any) ->
     )
 
 
-def planned(found: PartitionView, copied_to: int | None = None) -> CleanPlan | None:
-    return plan_clean(found, copied_to, lambda segment: segment.largest_timestamp_ms, T0)
+def planned(found: PartitionView, earlier_end: int = 0) -> CleanPlan | None:
+    return plan_clean(found, earlier_end, lambda segment: segment.largest_timestamp_ms, T0)
 
 
 def test_first_run_covers_all_closed_segments() -> None:
@@ -93,11 +93,11 @@ def test_max_compaction_lag_overrides_the_dirty_ratio() -> None:
 
 
 def test_uploaded_segments_are_not_compacted() -> None:
-    assert planned(view([100, 100, 100]), copied_to=20) == CleanPlan(
+    assert planned(view([100, 100, 100]), earlier_end=20) == CleanPlan(
         start=20, first_dirty=20, stop=30, dirty_bytes=100, clean_bytes=0
     )
-    assert planned(view([100, 100, 100]), copied_to=25) is None
-    assert planned(view([100, 100, 100], cleaned_to=30), copied_to=10) is None
+    assert planned(view([100, 100, 100]), earlier_end=25) is None
+    assert planned(view([100, 100, 100], cleaned_to=30), earlier_end=10) is None
 
 
 def test_empty_dirty_segments_do_not_trigger_compaction() -> None:

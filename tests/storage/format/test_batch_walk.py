@@ -28,6 +28,7 @@ from tierd.storage.format.batch import ControlType, encode_batch, encode_control
 from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL, parse_header
 from tierd.storage.format.batch_walk import walk_bounds, walk_headers
 from tierd.storage.format.compression import Codec, compress, decompress
+from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.format.records import Record, encode_records
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -361,7 +362,7 @@ def test_compaction_writes_the_same_files(tmp_path):
             segment_bytes=1 << 20,
             index_bytes=1 << 20,
             index_interval_bytes=100,
-            keep_deletes=random.random() < 0.2,
+            keep_deletes_from=0 if random.random() < 0.2 else MAX_OFFSET,
             aborted=tuple(aborted),
             last_batches=(),
             memory_bytes=random.choice([2000, 1 << 20]),

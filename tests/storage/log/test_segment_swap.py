@@ -13,6 +13,7 @@ from kit.workloads.keyed_records import KeyedWorkload
 from tierd.storage.compaction.job import CleanedGroup, CleanReport
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 
@@ -32,7 +33,7 @@ def cleaned_files(log: Log, now_ms: int) -> tuple[CleanReport, list[CleanedGroup
     planned = plan(log, now_ms)
     assert planned is not None
     return run_job(
-        log.compaction.job(planned, now_ms=now_ms, keep_deletes=False, memory_bytes=1 << 20, reserve_bytes=0)
+        log.compaction.job(planned, now_ms=now_ms, keep_deletes_from=MAX_OFFSET, memory_bytes=1 << 20, reserve_bytes=0)
     )
 
 

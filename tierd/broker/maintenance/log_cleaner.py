@@ -21,9 +21,11 @@ from tierd.broker.maintenance.group_commit import LogFlusher
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.config.model import CleanerSettings
+from tierd.remote.format.rewrites import find_settled_end
 from tierd.remote.format.views import ClaimState, RemotePartition
-from tierd.storage.compaction.job import CleanedGroup, CleanPlan
+from tierd.storage.compaction.job import CleanedGroup, CleanPlan, find_settled_before_ms
 from tierd.storage.errors import RepairInProgress, StorageFailed
+from tierd.storage.format.file_names import MAX_OFFSET
 
 log = logging.getLogger(__name__)
 
@@ -112,14 +114,14 @@ class LogCleaner:
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
-            return self._plan_clean(partition, partition.copied_to)
+            return self._plan_clean(partition, partition.remote)
         except (CorruptFile, OSError) as error:
             self._record_failure(partition, error)
             return None
 
-    def _plan_clean(self, partition: Partition, copied_to: int | None) -> CleanPlan | None:
+    def _plan_clean(self, partition: Partition, remote: RemotePartition | None) -> CleanPlan | None:
         now_ms = self._clock_guard.expiry_time_ms(partition.log.settings.min_compaction_lag_ms)
-        return partition.log.compaction.plan(copied_to, now_ms)
+        return partition.log.compaction.plan(0 if remote is None else remote.rewrites.earlier_end, now_ms)
 
     def _can_clean(self, partition: Partition) -> bool:
         """Return whether the partition can be compacted now. A tiered one requires a known remote end offset."""
@@ -133,8 +135,7 @@ class LogCleaner:
         partition.notify_tierer(self._tier)
         try:
             remote = await self._suspend_uploads(partition)
-            copied_to = None if remote is None else remote.copied_to
-            plan = self._plan_clean(partition, copied_to)
+            plan = self._plan_clean(partition, remote)
             if plan is not None:
                 await self._run_job(partition, plan, remote)
         except _Stopping:
@@ -173,11 +174,11 @@ class LogCleaner:
         verdict = self._clock_guard.check()
         expiry_ms = self._clock_guard.expiry_time_ms(partition.log.settings.delete_retention_ms)
         may_expire_deletes = verdict.is_trusted and expiry_ms >= verdict.now_ms
-        has_remote_records = remote is not None and remote.start is not None
         job = compaction.job(
             plan,
             now_ms=verdict.now_ms,
-            keep_deletes=has_remote_records or not may_expire_deletes,
+            keep_deletes_from=self._find_settled_end(partition, remote) if may_expire_deletes else 0,
+            uploaded_to=0 if remote is None else remote.copied_to or 0,
             memory_bytes=self._settings.memory_bytes,
             reserve_bytes=self._reserve_bytes,
         )
@@ -214,6 +215,19 @@ class LogCleaner:
         fields = {"partition": str(partition), "cleaned_to": report.cleaned_to, "bytes": report.bytes_before}
         took_ms = self._clock.monotonic_ms() - started_ms
         log.info("partition compacted", extra={**fields, "left": report.bytes_after, "took_ms": took_ms})
+
+    def _find_settled_end(self, partition: Partition, remote: RemotePartition | None) -> int:
+        """Return the offset below which the bucket has nothing that a local tombstone or marker hides.
+
+        If the oldest records are only in the bucket, a marker may belong to them, so eviction removes these instead.
+        """
+        if remote is None or remote.start is None:
+            return MAX_OFFSET
+        if partition.log.local_start > partition.log.log_start:
+            return 0
+        return find_settled_end(
+            remote.rewrites.marks, find_settled_before_ms(partition.log.settings, self._clock_guard)
+        )
 
     def _swap_in(self, partition: Partition, group: CleanedGroup) -> bool:
         if partition.is_gone:

@@ -218,7 +218,7 @@ def _compaction(partition: Partition) -> CompactionRow | None:
         return None
     state = partition.log.compaction
     try:
-        dirty = state.dirty(partition.copied_to)
+        dirty = state.dirty(0 if partition.remote is None else partition.remote.rewrites.earlier_end)
     except CorruptFile, OSError:
         ratio = dirty_bytes = None  # The cleaner reports the error when it reaches this partition.
     else:

@@ -12,9 +12,17 @@ from typing import Final
 from tierd.base.clock import Clock
 from tierd.base.errors import WorkerGone
 from tierd.base.files import open_memory_file
-from tierd.broker.worker.handlers import clean_partition, ping, validate_batch
+from tierd.broker.worker.handlers import (
+    begin_archive_compaction,
+    clean_partition,
+    map_archived_keys,
+    ping,
+    rewrite_archived_group,
+    validate_batch,
+)
 from tierd.ipc.child_process import ChildProcess
 from tierd.ipc.rpc import Request
+from tierd.storage.compaction.archive_cleaner import ArchiveCompaction, GroupRewrite, RewrittenGroup, SourceGroup
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult
 
@@ -51,6 +59,19 @@ class WorkerClient:
         """
         await self._ensure_started()
         return await self._child.rpc.stream(clean_partition(job), on_group)
+
+    async def begin_compaction(self, compaction: ArchiveCompaction) -> None:
+        """With the next two methods, this is the tierer's `CleanerHost`."""
+        await self._ensure_started()
+        await self._child.rpc.call(begin_archive_compaction(compaction))
+
+    async def map_keys(self, group: SourceGroup) -> int:
+        await self._ensure_started()
+        return await self._child.rpc.call(map_archived_keys(group))
+
+    async def rewrite_group(self, rewrite: GroupRewrite) -> RewrittenGroup:
+        await self._ensure_started()
+        return await self._child.rpc.call(rewrite_archived_group(rewrite))
 
     async def validate(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""

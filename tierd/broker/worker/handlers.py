@@ -1,10 +1,18 @@
 """The requests that the broker sends to a worker process, and their handlers."""
 
 import asyncio
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from tierd.base.files import Disk
 from tierd.ipc.rpc import Call, Procedure, RpcPeer, with_progress
+from tierd.storage.compaction.archive_cleaner import (
+    ArchiveCleaner,
+    ArchiveCompaction,
+    GroupRewrite,
+    RewrittenGroup,
+    SourceGroup,
+)
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult, validate_batch_bytes
@@ -21,7 +29,11 @@ class WorkerHandlers:
         self._loop = asyncio.get_running_loop()
         self._cleaner_thread = ThreadPoolExecutor(1, "clean")
         self._validation_threads = ThreadPoolExecutor(_VALIDATION_THREADS, "validate")
+        archive = ArchiveCleaner(disk, lambda: False)  # the tierer ends a run by ending this process
         rpc.register(
+            begin_archive_compaction.handled_by(lambda job: self._run_cleaner(archive.begin_compaction, job)),
+            map_archived_keys.handled_by(lambda group: self._run_cleaner(archive.map_keys, group)),
+            rewrite_archived_group.handled_by(lambda rewrite: self._run_cleaner(archive.rewrite_group, rewrite)),
             clean_partition.handled_with_call(self._clean),
             validate_batch.handled_with_call(self._validate),
             ping.handled_by(lambda: None),
@@ -36,6 +48,9 @@ class WorkerHandlers:
             return Cleaner(job, self._disk, send_group, lambda: call.cancelled).run()
 
         return await self._loop.run_in_executor(self._cleaner_thread, clean)
+
+    async def _run_cleaner[Input, Result](self, step: Callable[[Input], Result], argument: Input) -> Result:
+        return await self._loop.run_in_executor(self._cleaner_thread, step, argument)
 
     async def _validate(self, call: Call, checks: RecordChecks) -> ValidationResult:
         def validate() -> ValidationResult:
@@ -52,6 +67,19 @@ def clean_partition(job: CleanJob, /) -> CleanReport:
 
     If cancelled, the request fails shortly after.
     """
+
+
+@Procedure
+def begin_archive_compaction(compaction: ArchiveCompaction, /) -> None:
+    """See `ArchiveCleaner`, also for the next two requests. The tierer sends them to a worker of its own."""
+
+
+@Procedure
+def map_archived_keys(group: SourceGroup, /) -> int: ...
+
+
+@Procedure
+def rewrite_archived_group(rewrite: GroupRewrite, /) -> RewrittenGroup: ...
 
 
 @Procedure

@@ -491,6 +491,7 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
         disk_drop_bytes=settings.disk_drop_bytes,
         cache_headroom_bytes=_cache_headroom_bytes(settings),
         topics=settings.topic_defaults,
+        cleaner=settings.cleaner,
         watch=watch or (watch_options(settings.watch) if mode.reads_broker_files else None),
         mirror=mirror or (mirror_options(settings.mirror) if mode.mirrors_cluster else None),
         prices=settings.prices,

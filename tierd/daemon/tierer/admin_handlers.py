@@ -7,6 +7,7 @@ from functools import partial
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId
+from tierd.broker.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.process import TiererProcess
 from tierd.ipc.rpc import Call
@@ -38,6 +39,7 @@ def register_uploader_handlers(
     *list_deleted_records* is needed if the tierer's catalog does not cover the whole bucket.
     """
     context = tierer.context
+    tierer.rewriter.replacer.host = WorkerClient(process.clock, command=LOW_PRIORITY_COMMAND)
 
     async def get_conditions() -> m.Conditions:
         refused = tuple(await asyncio.to_thread(context.refusals.current))

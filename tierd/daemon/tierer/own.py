@@ -163,8 +163,9 @@ class OwnModeHandlers:
         return report
 
     async def _copy(self, call: Call, *, wait: bool, timeout_ms: int | None, roll: bool) -> CommandResult:
+        """The broker has already applied *roll*."""
         command = self._tierer.copy_command
-        return await command.copy(wait=wait, roll=roll, timeout_ms=timeout_ms, report=call.send_progress)
+        return await command.copy(wait=wait, timeout_ms=timeout_ms, report=call.send_progress)
 
     async def _evict(self, call: Call, *, dry: bool) -> CommandResult:
         command = self._tierer.evict_command

@@ -11,8 +11,8 @@ import json
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from itertools import batched
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -22,6 +22,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.reader.catalog import partition_records, schema
 from tierd.reader.catalog.caches import Key, RowCache, SegmentRangeCache, to_key
+from tierd.reader.catalog.group_commit import SqliteGroupCommitter
 from tierd.reader.catalog.partition_records import (
     HEAD_PREFIX,
     DroppedOffsets,
@@ -59,6 +60,7 @@ from tierd.reader.catalog.segment_totals import Block, SegmentTotals, store_full
 from tierd.reader.catalog.unloaded_pages import CatalogPages
 from tierd.remote.format.head_pages import Page
 from tierd.remote.format.heads import Expiry, Gap
+from tierd.remote.format.rewrites import NO_REWRITES, RewriteState
 from tierd.remote.format.views import RemotePartition
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.storage.fs.database import BUSY_TIMEOUT_S, DatabaseDamaged, open_database, translate_errors
@@ -89,7 +91,9 @@ _MAX_CACHED_ROWS = 512
 """Topics and expiry records are cached for the uploads in progress, and not for every partition."""
 _DELETE_SEGMENT = f"DELETE FROM segments {OF_SEGMENT}"  # noqa: S608
 _NOT_KEPT = READABLE + "AND is_kept IS NULL "
-_PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
+_PARTITIONS = (
+    "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty, rewrites FROM partitions "
+)
 _TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty, revisions FROM topics "
 _TOMBSTONED = "SELECT topic_id FROM topics WHERE deleted_ms IS NOT NULL AND dirty = 0"
 _INTO_TOPICS = (
@@ -251,6 +255,11 @@ class Catalog(SegmentQueries):
         """Return the rows of all unfinished uploads or deletes. Committed segments are too many to be read at once."""
         return self._segments(UNFINISHED + "ORDER BY topic_id, partition, base", (int(state),))
 
+    def list_due_deletes(self, now_ms: int) -> list[CatalogSegment]:
+        """Return the DELETE_STARTED rows that are due. A day of merged segments may be waiting besides."""
+        where = UNFINISHED + "AND coalesce(due_ms, ?2) <= ?2 ORDER BY topic_id, partition, base"
+        return self._segments(where, (int(CopyState.DELETE_STARTED), now_ms))
+
     def list_key_ids(self) -> list[str]:
         """Return the key ids of `key_uses`, without reading all rows."""
         where = f"WHERE key_id > ? AND state <> {int(CopyState.DELETE_STARTED)}"
@@ -360,6 +369,26 @@ class Catalog(SegmentQueries):
                 _start_deletes(db, hidden, None)
                 _finish_deletes(db, removed)
                 _finish_copies(db, added)
+
+    def commit_rewrite(self, old: Sequence[CatalogSegment], new: Sequence[CatalogSegment], *, due_ms: int) -> bool:
+        """Replace the *old* segments, which are deleted at *due_ms*, by the uploaded *new* ones.
+
+        Return False, and change nothing, if an old one is no longer live or a new one has been deleted.
+        """
+        query = f"SELECT {COLUMNS} FROM segments {OF_SEGMENT}"  # noqa: S608
+        with self._commit(rows=len(old)) as db:
+            found = [from_row(item) for row in (*old, *new) for item in db.execute(query, _segment_key(row.remote))]
+            live = [row for row in found if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
+            if len(found) < len(old) + len(new) or len(live) < len(old):
+                return False
+            _start_deletes(db, live, due_ms)
+            _finish_deletes(db, [*new, *(row for row in live if not row.remote.size_bytes)])
+            _finish_copies(db, new)
+        return True
+
+    def discard_rewrite(self, new: Sequence[CatalogSegment], *, due_ms: int) -> None:
+        """Have uploaded segments that replace nothing deleted, like failed uploads."""
+        self.mark_delete_started(*(replace(row, manifest_bytes=0) for row in new), due_ms=due_ms)
 
     def store_page(
         self, part: PartitionId, page: Page, added: Sequence[CatalogSegment], removed: Sequence[CatalogSegment] = ()
@@ -483,6 +512,20 @@ class Catalog(SegmentQueries):
         row = self.partition(part)
         return 0 if row is None else row.copied_to or 0
 
+    def read_rewrites(self, part: PartitionId) -> RewriteState:
+        row = self.partition(part)
+        return NO_REWRITES if row is None else row.rewrites
+
+    def update_rewrites(
+        self, part: PartitionId, change: Callable[[RewriteState], RewriteState], *, is_urgent: bool = True
+    ) -> None:
+        """Store `change(state)`. Unless that *is_urgent*, it waits for the next fsync and the next head."""
+        with self._commit(durable=is_urgent) as db:
+            for (text,) in db.execute(f"SELECT rewrites FROM partitions {OF}", to_key(part)).fetchall():  # noqa: S608
+                if (new := change(old := schema.parse_rewrites(text))) != old:
+                    query = f"UPDATE partitions SET rewrites = ?, head_dirty = iif(?, 1, head_dirty) {OF}"  # noqa: S608
+                    db.execute(query, (schema.REWRITE_STATE.encode(new).decode(), is_urgent, *to_key(part)))
+
     def _query_partition(self, key: tuple[bytes, int]) -> CatalogPartition | None:
         rows = self._rows(_PARTITIONS + OF, key)
         return _partition(rows[0]) if rows else None
@@ -605,6 +648,7 @@ class Catalog(SegmentQueries):
 
     def rewind(self, part: PartitionId, copied_to: int) -> None:
         """Lower the remote end offset, because the data after it belongs to a truncated history."""
+        self.update_rewrites(part, lambda state: state.truncate_to(copied_to), is_urgent=False)
         with self._commit() as db:
             db.execute(f"UPDATE partitions SET copied_to = ?, head_dirty = 1 {OF}", (copied_to, *to_key(part)))  # noqa: S608
 
@@ -622,6 +666,7 @@ class Catalog(SegmentQueries):
             size_bytes=sum(block.live_bytes for block in blocks),
             leader_epoch=epochs[-1].epoch if epochs else None,
             deleting_bytes=sum(block.deleting_bytes for block in blocks),
+            rewrites=row.rewrites if row else NO_REWRITES,
         )
 
     # --- topics -------------------------------------------------------------------------------------------------------
@@ -750,6 +795,7 @@ def _partition(row: tuple[Any, ...]) -> CatalogPartition:
         log_start=row[4],
         delete_delay_ms=row[5],
         head_dirty=bool(row[6]),
+        rewrites=schema.parse_rewrites(row[7]),
     )
 
 
@@ -770,149 +816,3 @@ def _topic(row: tuple[Any, ...]) -> TopicState:
         adopted=None if row[6] is None else bool(row[6]),
         revisions=json.loads(row[8] or "{}"),
     )
-
-
-# --- Group commit for SQLite: concurrent writers share one transaction, and so one fsync.
-MAX_WRITERS = 64
-"""A transaction is committed after this many writers even if more are waiting, which bounds the first one's delay."""
-
-
-@dataclass(slots=True)
-class _Transaction:
-    durable: bool
-    writers: int = 0
-    ended: threading.Event = field(default_factory=threading.Event)
-    error: BaseException | None = None
-    """Why the changes of all its writers were rolled back."""
-
-
-class SqliteGroupCommitter:
-    """Runs atomic, durable writes on one connection. Thread-safe.
-
-    A writer leaves the transaction open if another writer is waiting, and the last one commits. A writer without
-    company therefore commits at once. Those that join a transaction run in a savepoint.
-    """
-
-    def __init__(
-        self,
-        db: sqlite3.Connection,
-        path: Path,
-        on_end: Callable[[], None] = lambda: None,
-        before_commit: Callable[[], None] = lambda: None,
-    ) -> None:
-        """*on_end* is called after each commit or rollback, before its writers return. *before_commit* may write."""
-        self._db = db
-        self._before_commit = before_commit
-        self._on_end = on_end
-        self._path = path
-        self._lock = threading.Lock()
-        """Guards the connection and `_open`."""
-        self._syncs: bool | None = None
-        self._open: _Transaction | None = None
-        self._waiting: set[int] = set()
-        """The ids of the threads that wait for the lock."""
-
-    @contextmanager
-    def write(self, *, durable: bool = True, is_bulk: bool = False) -> Iterator[sqlite3.Connection]:
-        """Run the block atomically, and return once its changes are committed.
-
-        Unless they are *durable*, a power failure before the next durable write may undo them. A write that
-        *is_bulk* gets a transaction of its own, because a savepoint makes each of its statements slower.
-        An exception in the block undoes only its own changes. Raises the errors of `translate_errors`.
-        """
-        with (
-            self._turn(durable, is_bulk) as transaction,
-            translate_errors(self._path),
-            self._undo_on_error(transaction),
-        ):
-            yield self._db
-        transaction.ended.wait()
-        if transaction.error is not None:
-            raise transaction.error
-
-    def close(self) -> None:
-        """Commit the writes that have run, and close the connection."""
-        with self._lock:
-            self._end()
-            self._db.close()
-
-    @contextmanager
-    def _turn(self, durable: bool, is_bulk: bool) -> Iterator[_Transaction]:
-        """Hold the lock and join the open transaction. Afterwards commit it, unless a waiting writer will."""
-        self._acquire()
-        try:
-            if is_bulk or (durable and self._open is not None and not self._open.durable):
-                self._end()
-            if self._open is None:
-                self._open = self._begin(durable)
-            self._open.writers += 1
-            yield self._open
-        except BaseException as error:
-            if self._open is not None and not self._db.in_transaction:  # SQLite rolls everything back on a full disk
-                self._open.error = error
-            self._end()
-            raise
-        else:
-            if is_bulk or not self._waiting or self._open.writers >= MAX_WRITERS:
-                self._end()
-        finally:
-            self._lock.release()
-
-    def _begin(self, durable: bool) -> _Transaction:
-        with translate_errors(self._path):
-            if durable is not self._syncs:
-                self._db.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-                self._syncs = durable
-            self._db.execute("BEGIN IMMEDIATE")
-        return _Transaction(durable)
-
-    def _acquire(self) -> None:
-        thread_id = threading.get_ident()
-        self._waiting.add(thread_id)
-        try:
-            self._lock.acquire()
-        except BaseException:  # interrupted by a signal; an earlier writer may rely on this one to commit
-            self._waiting.discard(thread_id)
-            with self._lock:
-                self._end()
-            raise
-        self._waiting.discard(thread_id)
-
-    @contextmanager
-    def _undo_on_error(self, transaction: _Transaction) -> Iterator[None]:
-        is_first = transaction.writers == 1
-        if not is_first:
-            self._db.execute("SAVEPOINT writer")
-        try:
-            yield
-        except BaseException:
-            if is_first:
-                self._db.rollback()
-            elif self._db.in_transaction:
-                self._undo_writer()
-            raise
-        if not is_first:
-            self._db.execute("RELEASE writer")  # each open savepoint slows down all later statements
-
-    def _undo_writer(self) -> None:
-        try:
-            self._db.execute("ROLLBACK TO writer")
-        except sqlite3.Error:
-            self._db.rollback()  # a partial write must never be committed
-
-    def _end(self) -> None:
-        """Commit the open transaction, if there is one, and wake its writers."""
-        transaction, self._open = self._open, None
-        if transaction is None:
-            return
-        try:
-            if transaction.error is None:
-                with translate_errors(self._path):
-                    self._before_commit()
-                    self._db.execute("COMMIT")
-        except BaseException as error:  # noqa: BLE001 - each writer raises it
-            transaction.error = error
-            self._db.rollback()
-        finally:
-            self._on_end()
-            transaction.ended.set()

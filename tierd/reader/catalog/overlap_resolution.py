@@ -45,6 +45,11 @@ listed before unlisted, then longer first among those of other software, then by
 faulty listed segment. Each is selected as a whole, in that order, unless it overlaps one that is selected already. A
 faulty one can be selected: its offsets are then reported as lost instead of being read from another history.
 
+A *rewritten* segment has the offsets of several others, or fewer records, and its id has a higher *generation*. Rule 6
+comes before the ranking, and makes sure that readers get either all of the old segments or the new one. The head
+decides: an unlisted rewrite loses to an intact listed segment, and a listed one excludes the earlier generations even
+if it is faulty, because they may have erased records. If the head lists neither, the highest generation wins.
+
 Two steps then add unlisted segments where nothing is selected. An owner in own or mirror mode adds an intact one that
 only rule 2 has excluded, if it ends within the head's offsets and has none that is erased or in an accepted gap
 (`_may_fill_hole`). Rule 5 adds an expired segment whose objects have been put back, if the head's record of the expiry
@@ -78,7 +83,7 @@ partition_loader.py collects the inputs from the bucket, and stores the result i
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -88,6 +93,7 @@ from tierd.reader.catalog.schema import CatalogSegment
 from tierd.remote.format.claims import OwnerClaim
 from tierd.remote.format.head_pages import Page
 from tierd.remote.format.heads import ALL_OFFSETS, Expiry, Head, with_fitted_expiry
+from tierd.remote.format.rewrites import is_rewritten, read_generation
 from tierd.remote.format.views import EpochStart
 
 
@@ -247,9 +253,8 @@ def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriter
     candidates.sort(key=lambda segment: rank_segment(segment, criteria))
 
     selected: list[CatalogSegment] = []
-    for segment in candidates:
-        if not _is_excluded(segment, criteria):
-            _insert_unless_overlapping(selected, segment)
+    for segment in _resolve_rewrites([item for item in candidates if not _is_excluded(item, criteria)], criteria):
+        _insert_unless_overlapping(selected, segment)
 
     if criteria.unlisted_pages and criteria.faulty:
         selected = _with_unseen_repairs(selected, candidates, criteria)
@@ -263,6 +268,62 @@ def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriter
         return selected
     put_back = select_put_back(_list_intact(expired, criteria), selected, criteria.expiry, criteria.erased_to)
     return sorted([*selected, *put_back], key=_base)
+
+
+def _resolve_rewrites(segments: list[CatalogSegment], criteria: OverlapCriteria) -> list[CatalogSegment]:
+    """Rule 6: return *segments* without the unlisted ones that are replaced, or whose replacement is not committed."""
+    if not any(is_rewritten(segment.remote.segment_id) for segment in segments):
+        return segments
+    losers: set[Uuid] = set()
+    for cluster in _iter_overlapping(segments):
+        rewritten = [segment for segment in cluster if is_rewritten(segment.remote.segment_id)]
+        for segment in sorted(rewritten, key=lambda item: (not _is_listed(item, criteria), -_generation(item))):
+            if segment.remote.segment_id not in losers:
+                remaining = (other for other in cluster if other.remote.segment_id not in losers)
+                rivals = [other for other in remaining if other is not segment and overlap(segment, other)]
+                losers.update(other.remote.segment_id for other in _list_losers(segment, rivals, criteria))
+    return [segment for segment in segments if segment.remote.segment_id not in losers]
+
+
+def _list_losers(
+    rewritten: CatalogSegment, rivals: Sequence[CatalogSegment], criteria: OverlapCriteria
+) -> Sequence[CatalogSegment]:
+    replaced = [
+        rival
+        for rival in rivals
+        if not _is_listed(rival, criteria)
+        and _generation(rival) < _generation(rewritten)
+        and all(_may_have_same_epoch(rival, rewritten, start) for start, _ in _split_common_offsets(rival, rewritten))
+    ]
+    if _is_listed(rewritten, criteria):
+        return replaced
+    if any(_is_listed(rival, criteria) for rival in _list_intact(rivals, criteria)):
+        return [rewritten]
+    is_undisputed = len(replaced) == len(rivals) and rewritten.remote.segment_id not in criteria.faulty
+    return replaced if is_undisputed else ()
+
+
+def _iter_overlapping(segments: Iterable[CatalogSegment]) -> Iterator[list[CatalogSegment]]:
+    """Yield the sets of several segments that overlaps connect."""
+    cluster: list[CatalogSegment] = []
+    end = 0
+    for segment in sorted(segments, key=_base):
+        if segment.remote.base >= end:
+            if len(cluster) > 1:
+                yield cluster
+            cluster = []
+        cluster.append(segment)
+        end = max(end, segment.remote.next_base)
+    if len(cluster) > 1:
+        yield cluster
+
+
+def _is_listed(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    return segment.remote.segment_id in criteria.in_head
+
+
+def _generation(segment: CatalogSegment) -> int:
+    return read_generation(segment.remote.segment_id)
 
 
 def _is_excluded(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
@@ -372,6 +433,8 @@ def _is_unseen_repair(segment: CatalogSegment, faulty: Sequence[CatalogSegment],
     if page is None or segment.owner_epoch is None or segment.owner_epoch < (page.listed_epoch or 0):
         return False
     replaced = [other for other in faulty if overlap(segment, other)]
+    if any(_generation(other) > _generation(segment) for other in replaced):
+        return False
     has_same_records = not find_unique_offsets(segment, replaced, 0, follows_elections=False)
     return has_same_records and not extends_into_later_run(segment, criteria) and not is_erased(segment, criteria)
 
@@ -389,7 +452,7 @@ def is_erased(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     return is_completely_erased or is_late_upload
 
 
-def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, int, Uuid]:
+def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, int, int, Uuid]:
     """Rule 4: return a sort key that puts the preferred segment first. The first difference decides."""
     remote = segment.remote
     known_epoch = 0 if criteria.is_watch_mode else _last_known_epoch(segment, criteria)
@@ -402,6 +465,7 @@ def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[in
         -known_epoch,  # the segment that a later run had, except in watch mode
         is_faulty,  # then an intact one
         is_unlisted,  # then a listed one
+        -_generation(segment),  # then the later rewrite
         -offset_count,  # then the longer one that tierd did not upload, as before the partition had an owner
         remote.segment_id,  # then the smaller id, so that all readers choose the same one
     )

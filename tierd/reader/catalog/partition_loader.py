@@ -50,6 +50,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.head_pages import HeadEntry, Page, PageTotals
 from tierd.remote.format.heads import ALL_OFFSETS, Expiry, Gap, Head, LossMap, StoredHead, load_head_as, read_page
+from tierd.remote.format.rewrites import RewriteState, is_rewritten
 from tierd.remote.format.segment.manifest import from_metadata, parse_manifest
 from tierd.remote.format.views import EpochStart
 from tierd.remote.object_keys import ObjectKind
@@ -142,7 +143,7 @@ class PartitionLoader:
         if head is not None:
             head = limit_to_own_run(head, runs)
         if not is_last_writer:
-            self._forget_abandoned(part, listed)
+            self._forget_abandoned(part, listed, head)
 
         skipped = _list_spans(unloaded) if faults is None else self._list_unchanged(part, faults)
         existing = _CatalogRows.read(self.catalog, part, uncovered(skipped, 0, ALL_OFFSETS))
@@ -167,6 +168,7 @@ class PartitionLoader:
         self._store(part, listed, head, existing.select_new(loaded.authoritative))
         if not is_last_writer:
             self.catalog.pages.set_unloaded(part, unloaded)
+            self._load_rewrites(part, head, loaded.authoritative)
         return replace(loaded, superseded=existing.select_known(loaded.superseded)) if is_head_corrupt else loaded
 
     def load_page(
@@ -196,7 +198,7 @@ class PartitionLoader:
             is_corrupt = True
             on_corrupt(str(corrupt))
         listed = group_segments(keys, objects)
-        self._forget_abandoned(part, listed)
+        self._forget_abandoned(part, listed, head)
 
         existing = _CatalogRows.read(catalog, part, _list_spans([page]))
         new = self._load_new_rows(part, listed, head, existing.known_ids)
@@ -243,16 +245,28 @@ class PartitionLoader:
         first = catalog.oldest_above(part, start)
         return [(0, start if first is None else min(start, first.base)), *unloaded]
 
-    def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment]) -> None:
-        """Cancel the deletion of each failed upload whose manifest has arrived since: another owner may rely on it.
+    def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None) -> None:
+        """Cancel the deletions that another owner did not know of, so that these are evaluated like new segments.
 
-        Its row is removed, so that it is evaluated like a new segment.
+        Those are a failed upload whose manifest has arrived since, and a replaced segment that the head still lists.
         """
+        if not (rows := self.catalog.segments(part, CopyState.DELETE_STARTED)):
+            return
         committed_ids = {segment.name.segment_id for segment in listed if segment.committed}
-        for row in self.catalog.segments(part, CopyState.DELETE_STARTED):
-            is_failed_upload = not row.manifest_bytes
-            if is_failed_upload and row.remote.segment_id in committed_ids:
-                self.catalog.mark_delete_finished(row)
+        in_head = committed_ids.intersection(entry.segment_id for entry in (head.entries if head else ()))
+        failed = [row for row in rows if not row.manifest_bytes and row.remote.segment_id in committed_ids]
+        replaced = [row for row in rows if row.is_superseded and row.remote.segment_id in in_head]
+        if failed or replaced:
+            self.catalog.mark_delete_finished(*failed, *replaced)
+
+    def _load_rewrites(self, part: PartitionId, head: Head | None, segments: Iterable[CatalogSegment]) -> None:
+        """Take over the head's state. Without one, any segment may be from an earlier release."""
+        copied_to = self.catalog.copied_to(part)
+        state = RewriteState(earlier_end=copied_to) if head is None or head.rewrites is None else head.rewrites
+        has_rewritten = state.has_rewritten or any(is_rewritten(row.remote.segment_id) for row in segments)
+        state = replace(state.truncate_to(copied_to), has_rewritten=has_rewritten)
+        if state != self.catalog.read_rewrites(part):
+            self.catalog.update_rewrites(part, lambda _: state, is_urgent=False)
 
     def _load_new_rows(
         self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known_ids: set[Uuid]

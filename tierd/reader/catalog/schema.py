@@ -4,11 +4,14 @@ import json
 import sqlite3
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import lru_cache
 from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.reader.catalog.remote_segment import RemoteSegment
+from tierd.remote.format.documents import DocumentCodec
+from tierd.remote.format.rewrites import NO_REWRITES, RewriteState
 from tierd.remote.format.segment.manifest import IndexLayout
 from tierd.remote.format.views import EpochStart
 from tierd.remote.store import ByteRange
@@ -147,7 +150,16 @@ def add_missing_columns(db: sqlite3.Connection) -> str:
     )
 
 
-MIGRATIONS: tuple[Migration, ...] = (SCHEMA, TRANSFORMS, ADOPTED, lambda db: add_missing_columns(db) + RANGES)
+REWRITES = """
+ALTER TABLE partitions ADD COLUMN rewrites TEXT;
+UPDATE partitions SET rewrites = '{"version":1,"earlier_end":' || max(coalesce(copied_to, 0), coalesce((
+    SELECT max(next_base) FROM segments INDEXED BY segments_unfinished
+    WHERE state <> 1 AND state = 0 AND topic_id = partitions.topic_id AND partition = partitions.partition
+), 0)) || '}';
+"""
+"""An earlier release has uploaded all that a catalog has when it gets this column."""
+
+MIGRATIONS: tuple[Migration, ...] = (SCHEMA, TRANSFORMS, ADOPTED, lambda db: add_missing_columns(db) + RANGES, REWRITES)
 
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"
@@ -209,11 +221,20 @@ class CatalogPartition:
     log_start: int | None
     delete_delay_ms: int | None
     head_dirty: bool
+    rewrites: RewriteState = NO_REWRITES
 
     @property
     def end_offset(self) -> int:
         """The offset below which everything is uploaded or deleted, like `Head.end_offset`."""
         return max(self.copied_to or 0, self.log_start or 0)
+
+
+REWRITE_STATE = DocumentCodec(RewriteState)
+
+
+@lru_cache(1024)
+def parse_rewrites(text: str | None) -> RewriteState:
+    return NO_REWRITES if text is None else REWRITE_STATE.parse(text.encode(), "the catalog's record of rewrites")
 
 
 def truncate_segments(db: sqlite3.Connection) -> None:

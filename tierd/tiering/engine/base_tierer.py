@@ -10,7 +10,6 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 from apscheduler.events import EVENT_JOB_ERROR, JobExecutionEvent
@@ -47,6 +46,8 @@ from tierd.tiering.repair.gap_manager import GapManager
 from tierd.tiering.repair.presence_check import PresenceCheck, ScheduledVerifier
 from tierd.tiering.retention.emergency_drop import DiskSpaceMonitor, EmergencyDropper, SpaceReclaimer
 from tierd.tiering.retention.manager import RetentionManager
+from tierd.tiering.rewrite.replacement import SegmentReplacer
+from tierd.tiering.rewrite.rewriter import Rewriter
 from tierd.tiering.snapshots.report_writer import NoticeTracker
 from tierd.tiering.status import partition_statuses, status_notes
 from tierd.tiering.sweep.sweeper import Sweeper
@@ -108,6 +109,9 @@ class BaseTierer:
         self.copy_command = CopyCommand(context, self.scheduler, self.publisher, self.presence)
         self.evict_command = EvictCommand(context, self.scheduler, retention)
         self.rotation = KeyRotation(context)
+        self.rewriter = Rewriter(
+            context, SegmentReplacer(context, self.publisher, self.scheduler.runner, self.recheck_object)
+        )
         self.gaps = GapManager(context, self.scheduler, self.publisher)
         self.notices = NoticeTracker(context)
         full_check = FullCheck(context, self.integrity)
@@ -135,7 +139,7 @@ class BaseTierer:
             (self.retention.tick, options.retention_interval_ms),
             (self.delete_expired, options.delete_interval_ms),
             (self.publisher.replaced_pages.delete_due, options.delete_interval_ms),
-            (self.free_disk_space, min(options.disk_space_poll_ms, _LOW_SPACE_POLL_MS)),
+            (self.retention.tick_if_low_on_space, min(options.disk_space_poll_ms, _LOW_SPACE_POLL_MS)),
             (self.sweeper.tick, options.sweep_poll_ms),
             (self.verifier.tick, options.verify_poll_ms),
             (self.dropper.tick, options.disk_space_poll_ms),
@@ -168,20 +172,6 @@ class BaseTierer:
             self._spawn(self.publisher.tick())
             self.scheduler.retry_now()
 
-    async def free_disk_space(self) -> None:
-        """Upload a large backlog without compaction, and evict, in the data directories that are low on space."""
-        views = self.context.views
-        by_directory: dict[Path, list[PartitionId]] = {}
-        for part in self.retention.list_low_on_space():
-            if views[part].settings.compacted and not views[part].is_external:
-                by_directory.setdefault(views[part].directory.parent, []).append(part)
-        for directory, parts in by_directory.items():
-            backlog = [segment for part in parts for segment in self.scheduler.planner.uncopied(part)]
-            if self.disk_space.is_backlog_urgent(directory, backlog, self.context.options.disk_reserve_bytes):
-                for part in parts:
-                    self.scheduler.end_compaction_wait(part)
-        await self.retention.tick_if_low_on_space()
-
     async def delete_expired(self) -> None:
         with suppress(NotLoaded):  # a partition was reloaded during the tick
             await self.retention.deleter.tick()
@@ -193,6 +183,7 @@ class BaseTierer:
 
     def _record_upload(self, part: PartitionId) -> None:
         self.presence.record_upload(part)
+        self.rewriter.on_uploaded(part)
         self._on_uploaded(part)
 
     def _on_uploaded(self, part: PartitionId) -> None:
@@ -286,6 +277,7 @@ class BaseTierer:
         await self._on_stopping()
         self.context.bucket.store.close()
         await self.scheduler.close()
+        await self.rewriter.close()
         await self.publisher.close()
         await self.context.pages.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -201,7 +201,26 @@ class OwnTierer(BaseTierer):
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
         for job in (self.wal_keys.check_keys, self.wal_cleaner.tick, self.wal_eraser.tick):
             wal_jobs.append((job, self.context.options.delete_interval_ms))
-        super().schedule((self.context.pages.tick, self.context.options.owner_interval_ms), *wal_jobs, *extra_jobs)
+        options = self.context.options
+        self.rewriter.start()
+        rewrites = self.rewriter.tick, options.cleaner.backoff_ms
+        super().schedule((self.context.pages.tick, options.owner_interval_ms), rewrites, *wal_jobs, *extra_jobs)
+
+    async def _find_recovery_point_ms(self) -> int:
+        """Return when the oldest record was appended that neither a segment nor the write-ahead log has."""
+        context, newest = self.context, self.wal_record.newest
+        is_logging = self.wal is not None and (self.wal.last_failed_ms or 0) <= (newest.cut_ms or 0)
+        times_ms = [context.clock.now_ms()]
+        for part, view in context.views.items():
+            logged = newest.state.get(part) if is_logging else None
+            if not view.settings.is_uploaded or (logged is not None and logged.logged_end >= logged.log_end):
+                continue
+            if waiting := self.scheduler.planner.uncopied(part):
+                last = context.catalog.last(part)
+                times_ms.append(waiting[0].first_append_ms or (0 if last is None else last.remote.append_ms))
+            elif view.active_append_ms is not None:
+                times_ms.append(view.active_append_ms)
+        return min(times_ms)
 
     def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
         """The offsets that only the WAL has count as one segment."""
@@ -220,6 +239,8 @@ class OwnTierer(BaseTierer):
         """
         self.context.failures.add_source(self.backups.list_failures)
         self.rotation = self.wal_keys
+        if self.context.options.mirror is None:
+            self.rewriter.find_recovery_point_ms = self._find_recovery_point_ms
         self.gaps.list_logged = self.wal_repair.list_logged
         self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         self._startup = OwnStartup(

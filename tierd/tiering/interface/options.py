@@ -9,7 +9,7 @@ from typing import Protocol
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.bucket import Prices
-from tierd.config.model import RemoteSettings
+from tierd.config.model import CleanerSettings, RemoteSettings
 from tierd.config.source_cluster import LINKS, Mirror, Watch, is_archived_by_name, is_topic_selected
 from tierd.config.topic_changes import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults
@@ -186,6 +186,7 @@ class TiererOptions:
     disk_space_poll_ms: int = 5_000
     topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     """The configured topic settings. In own and mirror mode, the broker sends the effective ones with a partition."""
+    cleaner: CleanerSettings = field(default_factory=CleanerSettings)
     watch: WatchOptions | None = None
     mirror: MirrorOptions | None = None
     prices: Prices = field(default_factory=Prices)

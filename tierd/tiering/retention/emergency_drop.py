@@ -24,7 +24,7 @@ from tierd.remote.format.failures import Operation, is_permanent
 from tierd.remote.format.heads import Gap, read_head
 from tierd.remote.format.views import ClaimState
 from tierd.remote.transfer.priority import Priority
-from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace, measure_disk_space
+from tierd.storage.fs.disk_space import DiskSpace, measure_disk_space
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.retention import remote_deleter
@@ -299,8 +299,6 @@ class PendingFileDeletes:
 # --- Detects data directories below `tierd.disk.evict.bytes`, from which uploaded segments are evicted early.
 # See `broker/maintenance/space_keeper.py` for the whole rule.
 _POLL_MS = 1000
-_URGENT_FACTOR = 2
-"""A backlog is urgent once less than this many times its size is left, which is before producers are throttled."""
 
 
 @dataclass(slots=True)
@@ -342,14 +340,6 @@ class DiskSpaceMonitor:
             fields = {"directory": str(directory), "free_bytes": space.free_bytes, "free_inodes": space.free_inodes}
             log.warning(message, extra=fields)
         return is_low
-
-    def is_backlog_urgent(self, directory: Path, backlog: Sequence[SegmentView], reserve_bytes: int) -> bool:
-        """Return whether the segments that await upload in a low *directory* take much of what is left there."""
-        space = self._measurements[directory].space
-        backlog_bytes = sum(segment.size_bytes for segment in backlog)
-        return not space.has_free(
-            reserve_bytes + _URGENT_FACTOR * backlog_bytes, _URGENT_FACTOR * FILES_PER_SEGMENT * len(backlog)
-        )
 
     def status_note(
         self, directory: Path, backlog: Iterable[tuple[str, SegmentView]], *, can_evict: bool

@@ -189,9 +189,14 @@ class Evictor:
 
         Consumers then read the complete copies. Sizes are compared only once the log is *reconciled*, which means that
         it has been compared with the bucket. A log that has diverged from the bucket must be quarantined instead.
+        The same applies to the segments that an earlier release uploaded, once their copies are compacted.
         """
         is_reconciled = self._context.ownership.is_log_reconciled(view)
-        return truncated_segments_end(view, copies) if is_reconciled else view.local_start
+        if not is_reconciled:
+            return view.local_start
+        state = self._context.catalog.read_rewrites(view.id)
+        is_outdated = state.compacts_earlier and state.complete_to > view.log_start
+        return max(truncated_segments_end(view, copies), state.earlier_end if is_outdated else 0)
 
     def has_truncated_segments(self, view: PartitionView) -> bool:
         return self.truncated_end(view, self.intact_copies(view)) > view.local_start

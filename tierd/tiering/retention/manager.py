@@ -159,7 +159,7 @@ class RetentionManager:
         self.evictor = Evictor(context, publisher, integrity)
         self.limit_changes = LimitChangeLog(context)
         self.canceller = DeleteCanceller(context)
-        self.deleter = RemoteDeleter(context, publisher, self._verify_claim, self.canceller)
+        self.deleter = RemoteDeleter(context, publisher, self._verify_claim, self.canceller, integrity.check_range)
         self._sizes_compared: set[PartitionId] = set()
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
         self._uploaded_again: dict[PartitionId, bool] = {}

@@ -36,12 +36,14 @@ from itertools import batched, groupby
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
 from tierd.config.topic_settings import DAY_MS
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.lost_segments import without_kept
 from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment, CopyState
 from tierd.reader.catalog.status_queries import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
 from tierd.remote.format.failures import Operation, is_permanent
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.stores.factory import Bucket
@@ -83,6 +85,8 @@ class RemoteDeleter:
     publisher: MetadataPublisher
     may_delete: Callable[[], Awaitable[bool]]
     canceller: DeleteCanceller
+    check_range: Callable[[PartitionId, Span], Awaitable[None]]
+    """Lists the live segments with these base offsets, and records the faulty ones as lost."""
 
     async def tick(self) -> None:
         """Delete the released segments that are due, resume interrupted deletes, and remove emptied deleted topics."""
@@ -100,11 +104,37 @@ class RemoteDeleter:
         fan_out = FanOut(context)
         results: Results = {}
         try:
-            await self._delete_all(fan_out, started, now_ms, results)
+            await self._delete_all(fan_out, await self._confirm_rewrites(fan_out, started, results), now_ms, results)
             if await self._delete_released(fan_out, with_released, now_ms, results):
                 await self._delete_heads(fan_out, results)
         finally:
             self._record_results(results)
+
+    async def _confirm_rewrites(
+        self, fan_out: FanOut, rows: Sequence[CatalogSegment], results: Results
+    ) -> Sequence[CatalogSegment]:
+        """Return *rows* without the replaced segments whose replacement is not in the head, or is damaged."""
+        catalog = self.context.catalog
+        replaced: dict[PartitionId, list[CatalogSegment]] = {}
+        for row in rows:
+            if row.is_superseded and catalog.read_rewrites(row.remote.part).has_rewritten:
+                replaced.setdefault(row.remote.part, []).append(row)
+        if not replaced:
+            return rows
+        confirmed = [row for row in rows if not (row.is_superseded and row.remote.part in replaced)]
+
+        async def confirm(part: PartitionId) -> None:
+            start, stop = replaced[part][0].remote.base, max(row.remote.next_base for row in replaced[part])
+            bases = [
+                row.remote.base for row in catalog.committed(part, start, stop) if is_rewritten(row.remote.segment_id)
+            ]
+            if bases:
+                await self.check_range(part, (bases[0], bases[-1] + 1))
+            if await self.publisher.ensure_head_current(part):
+                confirmed.extend(await asyncio.to_thread(_select_unneeded, catalog, replaced[part]))
+
+        await fan_out.for_each(replaced, confirm, results.__setitem__)
+        return confirmed
 
     async def _delete_released(
         self, fan_out: FanOut, parts: Iterable[PartitionId], now_ms: int, results: Results
@@ -308,8 +338,7 @@ def delete_segments(
 
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
     """Return the DELETE_STARTED segments that are due, except superseded ones that have the only copy of a record."""
-    started = catalog.in_state(CopyState.DELETE_STARTED)
-    return _select_unneeded(catalog, (row for row in started if row.due_ms is None or row.due_ms <= now_ms))
+    return _select_unneeded(catalog, catalog.list_due_deletes(now_ms))
 
 
 def _select_unneeded(catalog: Catalog, rows: Iterable[CatalogSegment]) -> list[CatalogSegment]:

@@ -31,6 +31,7 @@ from tierd.remote.format.heads import (
     list_replaced_pages,
     update_head,
 )
+from tierd.remote.format.rewrites import NO_REWRITES, RewriteState
 from tierd.remote.format.topic_files import TopicFile
 from tierd.remote.object_keys import is_limit_error
 from tierd.remote.transfer.priority import Priority
@@ -230,6 +231,7 @@ class HeadWriter:
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
             erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
+            rewrites=_build_rewrites(row, old),
             entries=tuple(to_head_entry(segment) for segment in rows),
             omitted_pages=tuple(kept),
         )
@@ -254,6 +256,11 @@ class HeadWriter:
             later = (read_claim(store, keys, epoch) for epoch in list_claimed_epochs(store, keys, after=old.epoch))
             old = limit_to_own_run(old, list_run_starts(filter(None, later), part))
         return max(log_start, old.log_start)
+
+
+def _build_rewrites(row: CatalogPartition | None, old: Head | None) -> RewriteState:
+    state = NO_REWRITES if row is None else row.rewrites
+    return replace(state, has_rewritten=True) if old is not None and old.has_rewritten else state
 
 
 def _build_expiry(catalog: Catalog, part: PartitionId, old: Head | None) -> Expiry | None:

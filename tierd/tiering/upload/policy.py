@@ -29,10 +29,8 @@ class UploadInputs:
     retrying: str | None = None
     """A description of the last failure and the next retry."""
     retry_awaits_bucket: bool = False
-    uncompacted_below: int = 0
-    """Segments that start below this offset do not wait for compaction."""
     expedited_below: int = 0
-    """Segments that start below this offset wait neither for compaction nor for `tierd.copy.lag.ms`."""
+    """Segments that start below this offset do not wait for `tierd.copy.lag.ms`."""
     paused: str | None = None
     """A description of the global pause, if there is one."""
     now_ms: int = 0
@@ -77,7 +75,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
         )
         if waiting is None and segment.base >= inputs.expedited_below:
-            waiting = _wait_for_compaction(view, segment, inputs) or _wait_for_lag(view, segment, inputs.now_ms)
+            waiting = _wait_for_lag(view, segment, inputs.now_ms)
         if waiting is not None:
             return UploadPlan(tuple(ready), waiting, _wait_ends_ms(view, segment, waiting))
         ready.append(segment)
@@ -201,30 +199,8 @@ def _wait_for_slice(view: PartitionView, segment: SegmentView, uploaded_to: int)
     return Waiting(WaitReason.COPYING, f"segment {segment.base} is being prepared for upload from offset {uploaded_to}")
 
 
-def _wait_for_compaction(view: PartitionView, segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
-    """Return a reason to wait if the segment's topic is compacted and the segment is not yet, or else None.
-
-    The upload waits no longer than the topic's limits allow.
-    """
-    is_cleaned = segment.next_base <= (view.cleaned_to or 0)
-    if not view.settings.compacted or is_cleaned or segment.base < inputs.uncompacted_below:
-        return None
-    limit_ms = _compaction_wait_limit_ms(view)
-    if limit_ms is not None and inputs.now_ms - segment.append_ms >= limit_ms:
-        return None
-    until = "" if limit_ms is None else f", for at most {show_ms(limit_ms)} after its last append"
-    return Waiting(WaitReason.UNCLEANED, f"segment {segment.base} is waiting for compaction{until}")
-
-
-def _compaction_wait_limit_ms(view: PartitionView) -> int | None:
-    limits = (view.settings.max_compaction_lag_ms, view.settings.tierd_archive_max_age_ms)
-    return min((limit for limit in limits if limit is not None), default=None)
-
-
 def _wait_ends_ms(view: PartitionView, segment: SegmentView, waiting: Waiting) -> int | None:
-    delays_ms = {WaitReason.LAG: view.settings.tierd_copy_lag_ms, WaitReason.UNCLEANED: _compaction_wait_limit_ms(view)}
-    delay_ms = delays_ms.get(waiting.reason)
-    return None if delay_ms is None else segment.append_ms + delay_ms
+    return segment.append_ms + view.settings.tierd_copy_lag_ms if waiting.reason is WaitReason.LAG else None
 
 
 def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:

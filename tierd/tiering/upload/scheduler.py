@@ -170,11 +170,6 @@ class UploadScheduler:
             self.retries.end_backoff(part, attempt)
         self.wake_all()
 
-    def end_compaction_wait(self, part: PartitionId) -> None:
-        """Upload the closed segments of a partition without compaction, because its disk is low on space."""
-        if self.planner.skip_compaction(part):
-            self.wake(part)
-
     def expedite(self, ends: dict[PartitionId, int]) -> None:
         """Upload the segments that start below these offsets without the optional waits."""
         for part, end in ends.items():
@@ -409,20 +404,7 @@ class UploadPlanner:
     def __init__(self, context: TiererContext, attempts: Mapping[PartitionId, PartitionUploadState]) -> None:
         self._context = context
         self._attempts = attempts
-        self._uncompacted_below: dict[PartitionId, int] = {}
         self._expedited_below: dict[PartitionId, int] = {}
-
-    def end_compaction_waits(self) -> None:
-        """Let the segments that are closed now be uploaded without compaction, for `tierd copy --roll`."""
-        views = self._context.views.items()
-        self._uncompacted_below = {part: view.active_base for part, view in views if view.settings.compacted}
-
-    def skip_compaction(self, part: PartitionId) -> bool:
-        """Like `end_compaction_waits`, for one partition. Return whether that is a change."""
-        active_base = self._context.views[part].active_base
-        is_changed = self._uncompacted_below.get(part) != active_base
-        self._uncompacted_below[part] = active_base
-        return is_changed
 
     def skip_waits(self, part: PartitionId, end: int) -> bool:
         """Skip the optional waits of the segments that start below *end*. Return whether that is a change."""
@@ -433,14 +415,12 @@ class UploadPlanner:
 
     def forget(self, part: PartitionId) -> None:
         self._expedited_below.pop(part, None)
-        self._uncompacted_below.pop(part, None)
 
     def plan(self, part: PartitionId, *, roll: bool = False) -> UploadPlan:
         """Plan the partition's uploads; with *roll*, as `tierd copy --roll` would."""
         view, inputs = self._context.views[part], self.collect_inputs(part)
         if roll:
             view = replace(as_if_rolled(view, inputs.now_ms), cleaning=False)  # the command waits for a running one
-            inputs = replace(inputs, uncompacted_below=view.active_base)
         return plan_uploads(view, inputs)
 
     def queued_segments(self, part: PartitionId) -> tuple[SegmentView, ...]:
@@ -540,7 +520,6 @@ class UploadPlanner:
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
             retry_awaits_bucket=is_unavailability(attempt.error),
-            uncompacted_below=self._uncompacted_below.get(part, 0),
             expedited_below=self._expedited_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),
             now_ms=self._context.clock.now_ms(),

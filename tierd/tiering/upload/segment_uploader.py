@@ -27,6 +27,7 @@ from tierd.reader.catalog.schema import NO_LAYOUT, CatalogSegment, CopyState
 from tierd.reader.catalog.segment_loader import server_time_ms
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.format.segment.chunk_index import ChunkIndex
 from tierd.remote.format.segment.manifest import (
     Manifest,
@@ -92,6 +93,7 @@ class SegmentUploader:
     *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
     *history* corrects the transaction index and producer snapshot if they disagree with the archived segments.
     An owner that can be fenced calls `write_manifest`, confirms its ownership and calls `finish`, instead of `commit`.
+    With a *rewritten_id*, the row is that of a failed upload until the caller swaps it in, instead of calling `finish`.
     """
 
     def __init__(
@@ -105,6 +107,7 @@ class SegmentUploader:
         require_owned: Callable[[], None] = lambda: None,
         on_bytes: Callable[[int], None] = lambda _: None,
         history: ArchiveHistory | None = None,
+        rewritten_id: Uuid | None = None,
     ) -> None:
         self._history = history
         self._resources = resources
@@ -123,7 +126,7 @@ class SegmentUploader:
         self._stored_nothing = False
         file_base, self._position = locate_data(segment)
         self._path = view.directory / file_names.log_file(file_base)
-        self._segment_id = Uuid(os.urandom(16))
+        self._segment_id = rewritten_id or Uuid(os.urandom(16))
         name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
         self._stem = resources.bucket.keys.stem(name)
         self._row = self._initial_row()
@@ -132,6 +135,11 @@ class SegmentUploader:
     def stored_bytes(self) -> int:
         """The size of the `.log` object, once the manifest is written."""
         return self._row.remote.log_bytes
+
+    @property
+    def row(self) -> CatalogSegment:
+        """The complete row, once the manifest is written."""
+        return self._row
 
     def run(self) -> CatalogSegment:
         """Return the committed row.
@@ -149,9 +157,23 @@ class SegmentUploader:
         if self._segment.size_bytes == 0:
             return
         self._check_cancelled()
-        self._resources.catalog.mark_copy_started(self._row)
-        with self._discard_on_error(), use_priority(Priority.BULK):
+        resources = self._resources
+        if is_rewritten(self._segment_id):
+            due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.age_guard_ms
+            resources.catalog.mark_delete_started(self._row, due_ms=due_ms)
+        else:
+            resources.catalog.mark_copy_started(self._row)
+        with (
+            self._discard_on_error(),
+            use_priority(Priority.BACKGROUND if is_rewritten(self._segment_id) else Priority.BULK),
+        ):
             self._complete = self._upload(self._row)
+
+    def check_staged(self, check: Callable[[CatalogSegment, bytes], None]) -> None:
+        """Pass the row and its manifest to *check*, which raises to discard the upload."""
+        assert self._complete is not None
+        with self._discard_on_error():
+            check(*self._complete())
 
     def commit(self) -> CatalogSegment:
         """Write the manifest and return the committed row. Raises like `run`."""
@@ -182,7 +204,7 @@ class SegmentUploader:
     def discard(self) -> None:
         """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
         resources = self._resources
-        if self._stored_nothing:
+        if self._stored_nothing and not is_rewritten(self._segment_id):
             resources.catalog.discard_unsent(self._row)
         else:
             due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.settle_ms

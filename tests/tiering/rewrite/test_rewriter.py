@@ -1,0 +1,282 @@
+"""Merging and compaction in the bucket, as a reader that knows only the bucket sees them."""
+
+import json
+import sqlite3
+from contextlib import closing, suppress
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kit.fakes.memory_store import MemoryStore
+from kit.harnesses.own_tierer import REMOTE
+from kit.harnesses.rewriting import COMPACTED, PLAIN, run_with_log, to_state
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.remote.crc import crc32c
+from tierd.storage.compaction import batch_cleaner
+from tierd.storage.compaction.archive_cleaner import RewriteMismatch
+from tierd.tiering.rewrite.plan import Obstacle
+
+
+class InterceptedStore(MemoryStore):
+    """Calls `before_put` with each key, and gives the objects in `properties` those fields."""
+
+    def __init__(self, clock):
+        super().__init__(clock)
+        self.before_put = lambda key: None
+        self.properties = {}
+
+    def put(self, key, data, **how):
+        self.before_put(key)
+        return super().put(key, data, **how)
+
+    def head(self, key):
+        return replace(super().head(key), **self.properties.get(key, {}))
+
+
+async def write_updates(log, rounds=4):
+    for number in range(rounds):
+        log.put((b"a", b"%d" % number), (b"b", b"%d" % number))
+        log.roll()
+    await log.upload(evict=True)
+
+
+def count_logs(log):
+    return sum(key.endswith(".log") for key in log.harness.objects())
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_compaction_keeps_the_state_and_finally_only_the_live_records(tmp_path, seed):
+    random = Random(seed)
+
+    async def scenario(log):
+        if seed % 3 == 0:  # the offset map fills
+            options = log.tierer.context.options
+            small = options.cleaner.model_copy(update={"memory_bytes": 5 * batch_cleaner.ENTRY_BYTES})
+            log.tierer.context.options = replace(options, cleaner=small)
+        for _ in range(4):
+            log.write_randomly(random, 25)
+            await log.upload(evict=True)
+            await log.compact()
+            found = log.read_committed()
+            assert set(found) <= set(log.committed)
+            assert to_state(found) == to_state(log.committed)
+            assert len({key for *_, key, _ in found}) == len(found)
+            await log.pass_time(random.choice([0, HOUR_MS, 2 * DAY_MS]))
+        for _ in range(2):
+            await log.pass_time(2 * DAY_MS)
+            await log.compact()
+        await log.pass_time(2 * DAY_MS)
+        assert {key: value for *_, key, value in log.read_committed()} == to_state(log.committed)
+        assert count_logs(log) == len(log.list_segments()) == 1
+
+    run_with_log(
+        tmp_path, COMPACTED, scenario, remote=REMOTE.model_copy(update={"compression": ["none", "zstd"][seed % 2]})
+    )
+
+
+def test_compaction_starts_by_itself_once_half_of_the_archive_is_dirty(tmp_path):
+    async def scenario(log):
+        log.put(*((b"%d" % number, b"value") for number in range(100)))
+        await write_updates(log)
+        await log.pass_time(0)
+        assert len(log.read_committed()) == 108  # a recovery may not reach these records yet
+        await log.pass_time(60_000)
+        assert len(log.read_committed()) == 102
+        await write_updates(log)
+        await log.pass_time(60_000)
+        assert len(log.read_committed()) == 110
+        await write_updates(log, 20)
+        await log.pass_time(60_000)
+        assert len(log.read_committed()) == 102
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_record_whose_marker_is_not_archived_supersedes_nothing(tmp_path):
+    async def scenario(log):
+        log.put((b"a", b"committed"))
+        log.roll()
+        log.put((b"a", b"aborted"), producer_id=1)
+        log.roll()
+        log.end(1, commit=False)
+        log._send_view()
+        await log.harness.copy()
+        await log.compact()
+        await log.upload()
+        assert [row[3] for row in log.read_committed()] == [b"committed"]
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+@pytest.mark.parametrize("place", ["local", "locked"])
+def test_tombstone_stays_while_an_older_value_does(tmp_path, place):
+    async def scenario(log):
+        log.put((b"a", b"old"))
+        log.roll()
+        log.put((b"a", None), (b"b", b"1"))
+        await log.upload(evict=place != "local")
+        if place == "locked":
+            log.store.properties[log.list_segments()[0].log_key] = {"has_legal_hold": True}
+        for _ in range(3):
+            result = await log.compact()
+            await log.pass_time(2 * DAY_MS)
+        assert (b"a", None) in [row[2:] for row in log.read_committed()]
+        assert [item.obstacle for item in result.skipped] == [Obstacle.LOCKED] * (place == "locked")
+
+        log.store.properties.clear()
+        await log.upload(evict=True)
+        await log.compact()
+        assert [row[2:] for row in log.read_committed()] == [(b"a", None), (b"b", b"1")]
+        await log.pass_time(2 * DAY_MS)
+        await log.compact()
+        assert [row[2:] for row in log.read_committed()] == [(b"b", b"1")]
+
+    run_with_log(tmp_path, COMPACTED, scenario, store=InterceptedStore)
+
+
+def test_upload_of_an_earlier_release_is_compacted_only_on_request(tmp_path):
+    async def scenario(log):
+        await write_updates(log)
+        await log.harness.close()
+        with closing(sqlite3.connect(tmp_path / "state" / "catalog.sqlite")) as db:
+            db.executescript("ALTER TABLE partitions DROP COLUMN rewrites; PRAGMA user_version = 4;")
+        await log.start(is_clean=True)
+        await write_updates(log)
+        await log.compact()
+        assert log.read_committed() == log.committed[:8] + log.committed[-2:]
+        await log.compact(includes_earlier=True)
+        assert log.read_committed() == log.committed[-2:]
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_quiet_partition_gets_one_segment_a_day(tmp_path):
+    async def scenario(log):
+        for _ in range(5 * 8):
+            log.put((None, b"value"))
+            await log.upload()
+            await log.pass_time(3 * HOUR_MS)
+        for _ in range(2):
+            await log.pass_time(DAY_MS + HOUR_MS)
+        days = {timestamp_ms // DAY_MS for _, timestamp_ms, _, _ in log.committed}
+        assert len(log.list_segments()) == len(days)
+        assert log.read_committed() == log.committed
+        await log.pass_time(DAY_MS)
+        assert count_logs(log) == len(days)
+
+    run_with_log(tmp_path, PLAIN, scenario)
+
+
+def test_merge_delays_no_expiry_by_over_a_tenth_of_the_retention(tmp_path):
+    async def scenario(log):
+        for _ in range(24):
+            log.put((None, b"value"))
+            log.roll()
+            log.clock.advance(HOUR_MS)
+        await log.upload()
+        await log.compact()
+        segments = log.list_segments()
+        assert len(segments) < 8
+        assert all(item.largest_timestamp_ms - item.smallest_timestamp_ms <= 0.3 * DAY_MS for item in segments)
+
+    run_with_log(tmp_path, replace(PLAIN, retention_ms=3 * DAY_MS), scenario)
+
+
+@pytest.mark.parametrize("properties", [{"storage_class": "GLACIER_IR"}, {"locked_until_ms": 2**42}])
+def test_cold_or_locked_segment_is_left_alone(tmp_path, properties):
+    async def scenario(log):
+        await write_updates(log, 5)
+        middle = log.list_segments()[2]
+        log.store.properties[middle.log_key] = properties
+        result = await log.compact()
+        assert [(item.start, item.stop) for item in result.skipped] == [(middle.base, middle.next_base)]
+        assert [item.segment_id == middle.segment_id for item in log.list_segments()] == [False, True, False]
+
+    run_with_log(tmp_path, PLAIN, scenario, store=InterceptedStore)
+
+
+@pytest.mark.parametrize("next_state", ["state", "other host"])
+@pytest.mark.parametrize("writes", range(6))
+def test_interruption_after_any_write_leaves_the_old_run_or_the_new(tmp_path, writes, next_state):
+    async def scenario(log):
+        await write_updates(log)
+        allowed = iter(range(writes))
+
+        def fail_later(key):
+            if next(allowed, None) is None:
+                raise RemoteUnavailable("the host is gone")
+
+        log.store.before_put = fail_later
+        with suppress(TierdError):
+            await log.compact()
+        await log.harness.close()
+        log.store.before_put = lambda key: None
+        assert log.read_committed() in (log.committed, log.committed[-2:])
+        await log.start(next_state, recover=next_state != "state")
+        await log.pass_time(2 * DAY_MS)
+        await log.compact()
+        await log.pass_time(2 * DAY_MS)
+        assert log.read_committed() == log.committed[-2:]
+
+    run_with_log(tmp_path, COMPACTED, scenario, store=InterceptedStore)
+
+
+@pytest.mark.parametrize("deleted", range(5))
+def test_replacement_survives_a_lost_head(tmp_path, deleted):
+    async def scenario(log):
+        await write_updates(log)
+        old = log.list_segments()
+        assert json.loads(log.store.get(log.head_key))["version"] == 1
+        await log.compact()
+        assert json.loads(log.store.get(log.head_key))["version"] == 2
+        log.store.delete([log.head_key, *(item.manifest_key for item in old[:deleted])])
+        assert log.read_committed() == log.committed[-2:]
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_old_segments_stay_if_their_replacement_is_damaged(tmp_path):
+    async def scenario(log):
+        await write_updates(log)
+        old = log.harness.objects()
+        await log.compact()
+        log.store.delete([log.list_segments()[0].log_key])
+        log.clock.advance(2 * DAY_MS)
+        await log.tierer.delete_expired()
+        assert old <= log.harness.objects()
+
+    run_with_log(tmp_path, PLAIN, scenario)
+
+
+def test_segment_that_reads_back_differently_replaces_nothing(tmp_path):
+    async def scenario(log):
+        await write_updates(log)
+        old, get = log.list_segments(), log.store.get
+
+        def damage_log(key, *span, **how):
+            if key.endswith(".indexes") and "AAAgen" in key:
+                raw = bytes(len(get(log_key := key.replace(".indexes", ".log"))))
+                log.store.put(log_key, raw, crc32c=crc32c(raw))
+            return get(key, *span, **how)
+
+        log.store.get = damage_log
+        with pytest.raises(RewriteMismatch):
+            await log.compact()
+        await log.pass_time(2 * DAY_MS)
+        assert log.list_segments() == old
+
+    run_with_log(tmp_path, replace(PLAIN, retention_ms=None), scenario)
+
+
+def test_cleaner_that_drops_a_live_record_replaces_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(batch_cleaner.OffsetMap, "latest_within", lambda *_: [0])
+
+    async def scenario(log):
+        await write_updates(log)
+        with pytest.raises(RewriteMismatch):
+            await log.compact()
+        assert log.read_committed() == log.committed
+
+    run_with_log(tmp_path, COMPACTED, scenario)

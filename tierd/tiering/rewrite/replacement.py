@@ -1,0 +1,431 @@
+"""Replaces a run of archived segments by a rewritten one (remote/PROTOCOLS.md, "Rewriting segments").
+
+1. Download the *sources* into a scratch directory, and check them.
+2. Have the log cleaner write one segment from them. It compares every batch that it changes with the original.
+3. Upload that under an id with a higher generation. Until step 6, the catalog has it as a failed upload, so a crash
+   needs no recovery.
+4. Read its objects back and compare them.
+5. Check for fencing, and write the manifest.
+6. Swap the rows in one transaction of the catalog, unless a source has expired or been replaced meanwhile.
+7. Write the head. That is the commit point: until then, readers prefer the sources that the head lists.
+
+The deleter removes the sources after `tierd.delete.delay.ms`, once the head is written and their replacement is
+confirmed. Event loop thread only; the requests run in threads.
+"""
+
+import asyncio
+import logging
+import os
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
+
+from tierd.base.clock import format_utc
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
+from tierd.base.ids import PartitionId
+from tierd.config.bucket import COLD
+from tierd.config.state_files import REWRITES
+from tierd.config.units import show_bytes
+from tierd.reader.catalog.schema import CatalogSegment
+from tierd.reader.segments.log_stream import open_whole_log
+from tierd.reader.segments.segment_objects import CachedSegment, SegmentObjects
+from tierd.reader.verify.content_check import check_content
+from tierd.reader.verify.findings import Verdict
+from tierd.reader.verify.segment_check import expected_segment
+from tierd.remote.errors import ClaimLost, NotFound
+from tierd.remote.format.rewrites import create_rewritten_id, is_thinned
+from tierd.remote.format.segment.manifest import IndexFiles, parse_manifest
+from tierd.remote.format.views import EpochStart
+from tierd.remote.object_keys import ObjectKind
+from tierd.remote.transfer.priority import Priority
+from tierd.storage.compaction.archive_cleaner import (
+    ArchiveCleaner,
+    ArchiveCompaction,
+    CleanerHost,
+    GroupRewrite,
+    Removal,
+    RemoveSuperseded,
+    RewriteMismatch,
+    RewrittenGroup,
+    SourceGroup,
+)
+from tierd.storage.compaction.batch_cleaner import LastBatch
+from tierd.storage.compaction.job import SourceSegment
+from tierd.storage.format.file_names import Suffix, log_file, segment_file
+from tierd.storage.format.indexes import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.view import PartitionView
+from tierd.tiering.context.expiry_plan import delete_delay_ms
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.rewrite.plan import Group, Obstacle, SkippedRange, measure
+from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes
+from tierd.tiering.upload.log_object import SCRATCH_BYTES, SizeGate
+from tierd.tiering.upload.publisher import MetadataPublisher
+from tierd.tiering.upload.runner import UploadRunner
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
+
+log = logging.getLogger(__name__)
+
+GROUPS_AT_ONCE = 8
+_DOWNLOADS_PER_GROUP = 16
+
+
+@dataclass(slots=True)
+class RewriteTotals:
+    """The segments that a run has replaced, and those that it has written. The sizes are before compression."""
+
+    segments_before: int = 0
+    segments_after: int = 0
+    bytes_before: int = 0
+    bytes_after: int = 0
+    removed_records: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Download:
+    """The checked sources of one group, on disk."""
+
+    rows: Group
+    directory: Path
+    last_indexes: IndexFiles
+    aborted: tuple[AbortedEntry, ...]
+
+    def describe(self, *, follows_skipped: bool = False) -> SourceGroup:
+        sources = tuple(
+            SourceSegment(
+                base=item.base, next_base=item.next_base, size_bytes=item.size_bytes, append_ms=item.append_ms
+            )
+            for item in (row.remote for row in self.rows)
+            if item.size_bytes
+        )
+        return SourceGroup(directory=self.directory, sources=sources, follows_skipped=follows_skipped)
+
+
+class ThreadCleanerHost:
+    """Runs the cleaner in this process. The daemon uses a worker process instead, so that reads keep the GIL."""
+
+    def __init__(self, stopping: Callable[[], bool]) -> None:
+        self._stopping = stopping
+        self._cleaner = ArchiveCleaner(PosixDisk(), stopping)
+
+    async def begin_compaction(self, compaction: ArchiveCompaction) -> None:
+        self._cleaner.begin_compaction(compaction)
+
+    async def map_keys(self, group: SourceGroup) -> int:
+        return await asyncio.to_thread(self._cleaner.map_keys, group)
+
+    async def rewrite_group(self, rewrite: GroupRewrite) -> RewrittenGroup:
+        return await asyncio.to_thread(self._cleaner.rewrite_group, rewrite)
+
+    async def close(self) -> None:
+        self._cleaner = ArchiveCleaner(PosixDisk(), self._stopping)
+
+
+class SegmentReplacer:
+    """Carries out replacements, within a `session`. Methods raise TierdError and OSError.
+
+    *on_unreadable* receives the key of a source's object that is missing or corrupt.
+    """
+
+    def __init__(
+        self,
+        context: TiererContext,
+        publisher: MetadataPublisher,
+        runner: UploadRunner,
+        on_unreadable: Callable[[PartitionId, str], object],
+    ) -> None:
+        self.host: CleanerHost = ThreadCleanerHost(lambda: context.stopping)
+        self._context = context
+        self._publisher = publisher
+        self._runner = runner
+        self._on_unreadable = on_unreadable
+        self._scratch = context.options.state_dir / REWRITES
+        self._space = SizeGate(lambda: SCRATCH_BYTES, always=1)
+        self._sessions = asyncio.Lock()
+
+    @asynccontextmanager
+    async def session(self) -> AsyncIterator[None]:
+        """Exclude other rewrites, and leave no record on disk or in the cleaner afterwards."""
+        async with self._sessions:
+            try:
+                yield
+            finally:
+                await self.host.close()
+                self.remove_scratch_files()
+
+    def remove_scratch_files(self) -> None:
+        shutil.rmtree(self._scratch, ignore_errors=True)
+
+    async def inspect(self, rows: Sequence[CatalogSegment]) -> list[SkippedRange]:
+        """Return those of *rows* that are locked or in a cold storage class, ascending. It sends a HEAD for each."""
+        context, skipped = self._context, list[SkippedRange]()
+
+        def check(row: CatalogSegment) -> SkippedRange | None:
+            info = context.bucket.store.head(row.remote.log_key)
+            if info.storage_class in COLD:
+                return SkippedRange.of(row, Obstacle.COLD, f"it is in the storage class {info.storage_class}")
+            if info.has_legal_hold:
+                return SkippedRange.of(row, Obstacle.LOCKED, "it is under a legal hold")
+            if (until_ms := info.locked_until_ms) is not None and until_ms > context.now_ms():
+                return SkippedRange.of(row, Obstacle.LOCKED, f"it is locked until {format_utc(until_ms)}", until_ms)
+            return None
+
+        async def collect(row: CatalogSegment) -> None:
+            if (found := await self.read(row, partial(check, row))) is not None:
+                skipped.append(found)
+
+        await context.bucket.transfers.for_each((row for row in rows if row.remote.size_bytes), collect)
+        return sorted(skipped, key=lambda item: item.start)
+
+    async def read[T](self, row: CatalogSegment, work: Callable[[], T]) -> T:
+        """Run *work*, which reads the objects of *row*, at a low priority."""
+        self._require_running(row.remote.part)
+        try:
+            return await self._context.blocking(work, Priority.BACKGROUND)
+        except CorruptFile, NotFound:
+            self._on_unreadable(row.remote.part, row.remote.log_key)
+            raise
+
+    async def rewrite_each(
+        self,
+        view: PartitionView,
+        groups: Sequence[Group],
+        clean: Callable[[int, Download], Awaitable[tuple[RewrittenGroup, Removal]]],
+        totals: RewriteTotals,
+        report: Callable[[int], None] = lambda size_bytes: None,
+    ) -> None:
+        """Replace each group whose batches or boundaries change, and write the head.
+
+        *clean* is awaited for each group in turn, with its number. Meanwhile, others are downloaded and uploaded.
+        *report* receives the size of each finished group.
+        """
+        loop = asyncio.get_running_loop()
+        turns: list[asyncio.Future[bool]] = [loop.create_future() for _ in range(len(groups) + 1)]
+        turns[0].set_result(True)
+
+        async def rewrite(number: int) -> None:
+            try:
+                async with self.download(groups[number]) as download:
+                    if not await turns[number]:
+                        return  # an earlier group has failed
+                    result, removal = await clean(number, download)
+                    turns[number + 1].set_result(True)
+                    if result.is_changed or len(download.rows) > 1:
+                        await self._replace(view, download, result, removal, totals)
+                report(measure(groups[number]))
+            finally:
+                if not turns[number + 1].done():
+                    turns[number + 1].set_result(False)
+
+        replaced_before = totals.segments_before
+        await self._context.bucket.transfers.for_each(range(len(groups)), rewrite, GROUPS_AT_ONCE)
+        if totals.segments_before > replaced_before:
+            await self.publish_head(view.id)
+
+    async def clean(
+        self, view: PartitionView, download: Download, removal: Removal, *, follows_skipped: bool = False
+    ) -> tuple[RewrittenGroup, Removal]:
+        """Have the cleaner write the group's new segment."""
+        snapshot = download.last_indexes.producer_snapshot
+        producers = parse_snapshot(snapshot) if snapshot else []
+        rewrite = GroupRewrite(
+            group=download.describe(follows_skipped=follows_skipped),
+            removal=removal,
+            last_batches=tuple(LastBatch(item.producer_id, item.last_offset, item.epoch) for item in producers),
+            index_interval_bytes=view.settings.index_interval_bytes,
+        )
+        return await self.host.rewrite_group(rewrite), removal
+
+    @asynccontextmanager
+    async def download(self, rows: Group) -> AsyncIterator[Download]:
+        """Wait for scratch space, and download the sources for the duration of the block."""
+        needed_bytes, last = 2 * measure(rows), rows[-1]
+        aborted: list[AbortedEntry] = []
+        last_indexes: list[IndexFiles] = []
+
+        async def fetch(row: CatalogSegment) -> None:
+            files = await self.read(row, partial(self._download, row, directory))
+            aborted.extend(parse_txn_index(files.transaction or b""))
+            if row is last:
+                last_indexes.append(files)
+
+        async with self._space.admit(needed_bytes):
+            directory = self._create_directory(needed_bytes)
+            try:
+                with_objects = (row for row in rows if row.remote.size_bytes)
+                await self._context.bucket.transfers.for_each(with_objects, fetch, _DOWNLOADS_PER_GROUP)
+                aborted.sort(key=lambda entry: entry.marker_offset)
+                yield Download(rows, directory, last_indexes[0], tuple(aborted))
+            finally:
+                await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    async def publish_head(self, part: PartitionId) -> None:
+        if not await self._publisher.ensure_head_current(part):
+            cause = self._publisher.last_error or self._context.claim_status.why_not_owned
+            raise RemoteUnavailable(f"cannot write the head of {self._context.views.name_of(part)}: {cause}")
+
+    def _create_directory(self, needed_bytes: int) -> Path:
+        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if PosixDisk().free_bytes(self._scratch) < needed_bytes + self._context.options.disk_reserve_bytes:
+            raise DiskFull(
+                f"cannot rewrite a segment in {self._scratch}: {show_bytes(needed_bytes)} must be free in addition to "
+                "tierd.disk.reserve.bytes; free space on this file system"
+            )
+        return Path(mkdtemp(dir=self._scratch))
+
+    def _download(self, row: CatalogSegment, directory: Path) -> IndexFiles:
+        """Write the segment's log to *directory*, and return its indexes. A rewrite must not hide damage. Blocking."""
+        bucket, remote = self._context.bucket, row.remote
+        objects = SegmentObjects(bucket, remote)
+
+        def attempt() -> IndexFiles:
+            expected = expected_segment(remote.stem, objects.manifest())
+            with (
+                open_whole_log(bucket, objects, None) as stream,
+                (directory / log_file(remote.base)).open("wb") as file,
+            ):
+
+                def write_through() -> Iterator[bytes]:
+                    for piece in stream.pieces():
+                        file.write(piece)
+                        yield piece
+
+                files = objects.index_files()
+                for finding in check_content(expected, write_through(), files):
+                    if finding.verdict is Verdict.FAILURE:
+                        raise CorruptFile(remote.log_key, 0, finding.reason)
+            objects.check_crc(ObjectKind.LOG, stream.crc)
+            return files
+
+        return objects.retry(attempt)
+
+    async def _replace(
+        self, view: PartitionView, download: Download, result: RewrittenGroup, removal: Removal, totals: RewriteTotals
+    ) -> None:
+        rows, first = download.rows, download.rows[0].remote
+        indexes = await asyncio.to_thread(
+            _collect_indexes, download, is_compacted=isinstance(removal, RemoveSuperseded)
+        )
+        segment = IndexedSegment(
+            base=first.base,
+            next_base=rows[-1].remote.next_base,
+            size_bytes=result.size_bytes,
+            largest_timestamp_ms=None,
+            append_ms=max(row.remote.append_ms for row in rows),
+            load_indexes=lambda: indexes,
+        )
+        counts = [row.records for row in rows if row.remote.size_bytes]
+        records = None if None in counts else sum(filter(None, counts)) - result.removed_records
+        was_thinned = any(is_thinned(row.remote.segment_id) for row in rows)
+        source = replace(view, directory=download.directory)
+        new = await self.upload(source, segment, records, is_thinned=was_thinned or result.is_changed)
+        await self.commit(rows, [new])
+        totals.segments_before += len(rows)
+        totals.segments_after += 1
+        totals.bytes_before += measure(rows)
+        totals.bytes_after += result.size_bytes
+        totals.removed_records += result.removed_records
+
+    async def upload(
+        self, source: PartitionView, segment: IndexedSegment, records: int | None, *, is_thinned: bool
+    ) -> CatalogSegment:
+        """Perform steps 3 to 5 for a *segment* in the directory of *source*, which should have so many *records*."""
+        context, catalog, part = self._context, self._context.catalog, source.id
+        if not catalog.read_rewrites(part).has_rewritten:
+            await asyncio.to_thread(catalog.update_rewrites, part, partial(replace, has_rewritten=True))
+        if (written := catalog.heads.find_written(part)) is None or not written.head.has_rewritten:
+            await self.publish_head(part)  # from here on, release 0.4.0 refuses the partition
+        epoch = context.ownership.leader_epoch(part)
+
+        def run() -> CatalogSegment:
+            nearby = catalog.segments_between(part, catalog.find_lowest_base(part, segment.base), segment.next_base)
+            earlier = (row.remote.segment_id for row in nearby if row.remote.next_base > segment.base)
+            uploader = SegmentUploader(
+                replace(self._runner.resources(), correct_ms=lambda append_ms: append_ms),
+                WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation),
+                source,
+                segment,
+                stopping=partial(self._must_stop, part),
+                require_owned=partial(context.ownership.require_can_commit, part, epoch),
+                rewritten_id=create_rewritten_id(earlier, context.now_ms(), is_thinned=is_thinned),
+            )
+            uploader.stage()
+            path = source.directory / log_file(segment.base)
+            uploader.check_staged(partial(self._read_back, path, segment.load_indexes(), records))
+            uploader.write_manifest()
+            context.ownership.confirm_commit()
+            return uploader.row
+
+        with self._noticing_fences(part):
+            return await context.blocking(run, Priority.BACKGROUND)
+
+    def _read_back(
+        self, path: Path, indexes: SegmentIndexes, records: int | None, row: CatalogSegment, manifest: bytes
+    ) -> None:
+        """Raise RewriteMismatch unless a reader gets the local file and *indexes* from the objects. Blocking."""
+        bucket, remote = self._context.bucket, row.remote
+        objects = SegmentObjects(bucket, remote, CachedSegment(manifest=parse_manifest(manifest, remote.manifest_key)))
+        try:
+            with open_whole_log(bucket, objects, None) as stream, path.open("rb", buffering=0) as file:
+                has_indexes = objects.index_files() == indexes.files
+                has_log = all(piece == os.read(file.fileno(), len(piece)) for piece in stream.pieces())
+        except CorruptFile as error:
+            raise RewriteMismatch(f"cannot read a rewritten segment back: {error}") from error
+        if not (has_indexes and has_log and records in (None, row.records)):
+            raise RewriteMismatch(f"{remote.log_key} differs from the segments that it should replace")
+
+    async def commit(self, old: Sequence[CatalogSegment], new: Sequence[CatalogSegment]) -> None:
+        """Perform step 6. Raise UploadCancelled if one of the *old* segments is no longer in use."""
+        context, part = self._context, old[0].remote.part
+        now_ms, delay_ms = context.now_ms(), delete_delay_ms(context.catalog.partition(part))
+        swap = partial(context.catalog.commit_rewrite, old, new, due_ms=now_ms + delay_ms)
+        if self._must_stop(part) or not await asyncio.to_thread(swap):
+            await asyncio.to_thread(context.catalog.discard_rewrite, new, due_ms=now_ms)
+            raise UploadCancelled(f"the segments of {context.views.name_of(part)} have changed during their rewrite")
+        for row in old:
+            context.drop_cached(row.remote.segment_id)
+        context.losses.clear(part, old)
+        context.notify_broker(part)
+        fields = {"partition": context.views.name_of(part), "base": old[0].remote.base, "segments": len(old)}
+        log.info("segments rewritten", extra={**fields, "bytes": measure(old), "left": measure(new)})
+
+    def _must_stop(self, part: PartitionId) -> bool:
+        context = self._context
+        return context.stopping or not context.held or not context.ownership.owns(part) or part not in context.views
+
+    def _require_running(self, part: PartitionId) -> None:
+        if self._must_stop(part):
+            raise UploadCancelled(f"the rewrite of {self._context.views.name_of(part)} was cancelled")
+
+    @contextmanager
+    def _noticing_fences(self, part: PartitionId) -> Iterator[None]:
+        try:
+            yield
+        except ClaimLost as lost:
+            self._context.ownership.mark_fenced(part, str(lost))
+            raise
+
+
+def _collect_indexes(download: Download, *, is_compacted: bool) -> SegmentIndexes:
+    """Return the new segment's indexes. Only compaction changes which transactions are listed. Blocking."""
+
+    def read(suffix: Suffix) -> bytes:
+        path = download.directory / segment_file(download.rows[0].remote.base, suffix)
+        return path.read_bytes() if path.exists() else b""
+
+    files = replace(
+        download.last_indexes,
+        offset=read(Suffix.INDEX),
+        timestamp=read(Suffix.TIME_INDEX),
+        transaction=(read(Suffix.TXN_INDEX) if is_compacted else encode_txn_index(download.aborted)) or None,
+    )
+    epochs: list[EpochStart] = []
+    for entry in (entry for row in download.rows for entry in row.remote.epochs):
+        if not epochs or entry.epoch != epochs[-1].epoch:
+            epochs.append(entry)
+    return SegmentIndexes(files, tuple(epochs))

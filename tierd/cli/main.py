@@ -56,6 +56,7 @@ COMMAND_GROUPS = {
         "pause": "Pause uploads.",
         "resume": "Resume uploads.",
         "evict": "Remove the local copies of uploaded segments.",
+        "compact": "Compact topics and merge small segments now.",
         "retention": "Preview what retention will delete, and when.",
         "erase": "Permanently delete a topic's local and remote records now.",
         "cost": "Show bucket usage and its cost.",

@@ -156,7 +156,7 @@ def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, 
     segment = row.remote.view
     if row.state is CopyState.DELETE_STARTED and row.due_ms is not None and row.due_ms > bucket_ms:
         if row.released_ms is None:
-            detail = f"a failed or superseded upload, kept until {_format_time(row.due_ms)} in case of delayed requests"
+            detail = f"a failed upload or a replaced segment, kept until {_format_time(row.due_ms)}"
             return _for_segment(segment, "delayed", detail)
         return _for_segment(
             segment, "refused", f"the bucket refused the delete; next attempt at {_format_time(row.due_ms)}"
@@ -265,6 +265,11 @@ NEXT_STEPS: Mapping[str, str] = frozendict(
         "due": "no action needed: it is evicted at the next retention check (log.retention.check.interval.ms)",
         "clock": "correct the clock (NTP); deletions by time resume when it agrees with the server's or, with a "
         "file: bucket, when the delay ends",
+        # Why a segment is not compacted or merged
+        "locked": "no action needed: a later run rewrites them, after the lock or the hold has ended",
+        "cold": "copy the objects to the default storage class and run `tierd compact`, if that is worth its cost",
+        "earlier release": "run `tierd compact TOPIC`, if you do not need the superseded records",
+        "unknown outcome": "no action needed: their records stay, and so do the later tombstones",
         # Why a segment is still in the bucket
         "within limits": "wait, or lower the limit shown",
         "delayed": "no action needed: expired data is kept for tierd.delete.delay.ms, in case it was a mistake",

@@ -237,15 +237,41 @@ def test_replacement_survives_a_lost_head(tmp_path, deleted):
     run_with_log(tmp_path, COMPACTED, scenario)
 
 
-def test_old_segments_stay_if_their_replacement_is_damaged(tmp_path):
+@pytest.mark.parametrize("settings", [PLAIN, COMPACTED], ids=["merged", "compacted"])
+@pytest.mark.parametrize("copy", ["replaced segments", "local log"])
+def test_lost_replacement_is_repaired(tmp_path, settings, copy):
+    async def scenario(log):
+        log.write_randomly(Random(1), 30)
+        await log.upload(evict=copy != "local log")
+        await log.compact()
+        expected = log.read_committed()
+        if copy == "local log":
+            await log.pass_time(2 * DAY_MS)
+        (lost,) = log.list_segments()
+        log.store.delete([lost.log_key])
+        if copy == "local log":
+            log.tierer.recheck_object(log.part, lost.log_key)
+        else:  # the deleter notices the loss, and keeps the old segments
+            log.clock.advance(2 * DAY_MS)
+            await log.tierer.delete_expired()
+        await log.harness.local.until(lambda: not log.tierer.context.catalog.find_committed({lost.segment_id}))
+        await log.harness.copy()
+        assert log.read_committed() == log.committed
+        await log.compact()
+        assert log.read_committed() == expected
+
+    run_with_log(tmp_path, settings, scenario)
+
+
+def test_failed_repair_keeps_the_replaced_segments(tmp_path):
     async def scenario(log):
         await write_updates(log)
-        old = log.harness.objects()
+        damaged, *others = log.list_segments()
         await log.compact()
-        log.store.delete([log.list_segments()[0].log_key])
-        log.clock.advance(2 * DAY_MS)
-        await log.tierer.delete_expired()
-        assert old <= log.harness.objects()
+        log.store.delete([log.list_segments()[0].log_key, damaged.log_key])
+        await log.pass_time(2 * DAY_MS)
+        await log.pass_time(2 * DAY_MS)
+        assert {segment.log_key for segment in others} <= log.harness.objects()
 
     run_with_log(tmp_path, PLAIN, scenario)
 

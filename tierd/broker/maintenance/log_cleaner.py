@@ -7,7 +7,7 @@ because the job depends on transaction markers that a power failure could otherw
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from tierd.base.clock import Clock
@@ -72,6 +72,7 @@ class LogCleaner:
         self._skip_until_ms: dict[PartitionId, int] = {}
         """The monotonic time until which each partition is skipped."""
         self._compacted: list[Partition] = []
+        self._cleaning = asyncio.Lock()
         self._generation: int | None = None
         """The partition manager's generation for which `_compacted` was listed."""
 
@@ -87,12 +88,31 @@ class LogCleaner:
             while not self._stopped.is_set():
                 partition = await self._dirtiest()
                 if partition is not None:
-                    await self._clean(partition)
+                    async with self._cleaning:
+                        await self._clean(partition)
                 else:
                     await asyncio.wait({stop_task}, timeout=self._settings.backoff_ms / 1000)
         finally:
             stop_task.cancel()
             await self._worker.close()
+
+    async def clean_now(self, partitions: Iterable[Partition]) -> list[str]:
+        """Compact the closed segments of *partitions* whatever their dirty ratio. Return the errors."""
+        errors = []
+        for partition in partitions:
+            if partition.archived or not partition.log.settings.compacted or self._stop_task is None:
+                continue
+            compaction = partition.log.compaction
+            self._skip_until_ms.pop(partition.id, None)
+            async with self._cleaning:
+                while self._plan(partition, is_forced=True) is not None:  # a pass ends when the offset map is full
+                    cleaned_to = compaction.cleaned_to
+                    await self._clean(partition, is_forced=True)
+                    if compaction.cleaned_to == cleaned_to:
+                        break
+            if compaction.problem is not None:
+                errors.append(f"cannot compact the local log of {partition}: {compaction.problem}")
+        return errors
 
     async def _dirtiest(self) -> Partition | None:
         """Return the partition with the highest dirty ratio among those that are due for cleaning."""
@@ -106,7 +126,7 @@ class LogCleaner:
                 best = plan.ratio, partition
         return None if best is None else best[1]
 
-    def _plan(self, partition: Partition) -> CleanPlan | None:
+    def _plan(self, partition: Partition, *, is_forced: bool = False) -> CleanPlan | None:
         """Plan a cleaning from the last known remote state. Return None if none is due or possible."""
         local_log = partition.log
         if not local_log.settings.compacted or partition.is_gone or local_log.failed is not None:
@@ -114,14 +134,15 @@ class LogCleaner:
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
-            return self._plan_clean(partition, partition.remote)
+            return self._plan_clean(partition, partition.remote, is_forced=is_forced)
         except (CorruptFile, OSError) as error:
             self._record_failure(partition, error)
             return None
 
-    def _plan_clean(self, partition: Partition, remote: RemotePartition | None) -> CleanPlan | None:
+    def _plan_clean(self, partition: Partition, remote: RemotePartition | None, *, is_forced: bool) -> CleanPlan | None:
         now_ms = self._clock_guard.expiry_time_ms(partition.log.settings.min_compaction_lag_ms)
-        return partition.log.compaction.plan(0 if remote is None else remote.rewrites.earlier_end, now_ms)
+        compaction, earlier_end = partition.log.compaction, 0 if remote is None else remote.rewrites.earlier_end
+        return compaction.dirty(earlier_end) if is_forced else compaction.plan(earlier_end, now_ms)
 
     def _can_clean(self, partition: Partition) -> bool:
         """Return whether the partition can be compacted now. A tiered one requires a known remote end offset."""
@@ -129,13 +150,13 @@ class LogCleaner:
             return True
         return self._tier.claim.state is ClaimState.HELD and partition.id not in self._partitions.waiting
 
-    async def _clean(self, partition: Partition) -> None:
+    async def _clean(self, partition: Partition, *, is_forced: bool = False) -> None:
         compaction = partition.log.compaction
         compaction.running = True
         partition.notify_tierer(self._tier)
         try:
             remote = await self._suspend_uploads(partition)
-            plan = self._plan_clean(partition, remote)
+            plan = self._plan_clean(partition, remote, is_forced=is_forced)
             if plan is not None:
                 await self._run_job(partition, plan, remote)
         except _Stopping:

@@ -37,8 +37,6 @@ def copy(
 
     In mirror mode, --wait --roll first fetches up to the source's current end.
 
-    --roll also uploads segments that wait for compaction. The bucket then keeps their superseded records.
-
     Exits with 3 if some segments cannot be uploaded yet; they are listed with the reason.
     """
     if timeout_ms is not None and not wait:

@@ -9,6 +9,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Exit, TierdError, UsageError
 from tierd.base.ids import TopicPartition
+from tierd.cli.commands.compact import format_unrewritten
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
 from tierd.cli.common.output import format_offsets, print_document
@@ -40,6 +41,8 @@ def why(
     options: CommandLineOptions, subject: tuple[str, tuple[str, int] | None], question: str | None, as_json: bool
 ) -> int:
     """Explain why the next segment of a partition is not uploaded: the reason, the details, and what to do.
+
+    It also lists the segments that are not compacted or merged, for example because they are locked.
 
     Given a topic, the command explains each of its partitions, and --json lists them under "partitions". A name such as
     logs-7 means partition 7 of logs if that exists, and otherwise the topic logs-7.
@@ -79,6 +82,7 @@ def _explain(
             raise
         answers = explain_offline(settings, TopicPartition(topic, number))
     others = {key: answers.get(key) for key in ("oldest_unarchived_ms", "failures", "outage")}
+    others |= {"not_rewritten": answers.get("not_rewritten", []), "rewrite_waits": answers.get("rewrite_waits")}
     answer, others["logged_to"] = answers[question], None
     if question == "copy" and answer is not None and answer["start"] is not None:
         rows = (row for row in get_status()["partitions"] if (row["topic"], row["partition"]) == (topic, number))
@@ -119,6 +123,8 @@ def _format_document(document: Mapping[str, Any]) -> Iterator[str]:
         yield from _format_answer(document)
     if has_age:
         yield f"oldest record that is in no uploaded segment: {age(age_ms)} old"
+    if question != "local":
+        yield from format_unrewritten(document)
     if outage is not None and outage != (answer or {}).get("detail"):
         yield f"failing: {outage}"
     for failure in document["failures"] or ():

@@ -11,6 +11,7 @@ from tierd.broker.monitoring.status import find_archive_lag_ms, local_waiting, q
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.config.cleanup_policy import SourcePolicy, list_omitted
+from tierd.daemon.control.compaction import describe_unrewritten
 from tierd.daemon.control.context import CommandContext
 from tierd.daemon.control_socket import Progress, Request, Response
 from tierd.daemon.status.queries import all_failures, list_excluded_topics, query_outage
@@ -77,9 +78,18 @@ class WhyHandler:
         outage = await query_outage(self._tierer)
         names = ("copy", "local", "remote")
         documents = {name: explanation_document(why, outage) for name, why in zip(names, answers, strict=True)}
+        rewrites = None
+        if partition is not None and self._tierer is not None:
+            rewrites = await self._tierer.query(m.explain_rewrites(partition.id))
         rows = [build_failure_row(failure, outage) for failure in failures]
         return Response(
-            {**documents, "oldest_unarchived_ms": age_ms, "failures": rows, "outage": outage and str(outage)}
+            {
+                **documents,
+                **describe_unrewritten(rewrites),
+                "oldest_unarchived_ms": age_ms,
+                "failures": rows,
+                "outage": outage and str(outage),
+            }
         )
 
     def _explain_source(self, partition: Partition) -> Explanation | None:

@@ -18,6 +18,7 @@ from tierd.broker.monitoring.problems import list_unacknowledged_topics, unarchi
 from tierd.broker.network.sasl.scram import Credential, CredentialStore, Mechanism
 from tierd.broker.wal.cutter import WalCutter, WalPaused
 from tierd.daemon.control import explanations, gaps
+from tierd.daemon.control.compaction import compact
 from tierd.daemon.control.context import EXIT_CODES, CommandContext, report_progress, respond, to_response
 from tierd.daemon.control.explanations import WhyHandler
 from tierd.daemon.control_socket import Handler, Progress, Request, Response
@@ -54,6 +55,7 @@ def create_handlers(
         "retention": partial(explanations.preview_retention, context),
         "copy": CopyHandler(context, mirroring).handle,
         "evict": partial(evict, context, state_dir),
+        "compact": partial(compact, context),
         "pause": partial(pause_uploads, context),
         "resume": partial(resume_uploads, context),
         "sweep": partial(sweep, context),
@@ -78,6 +80,7 @@ _EVENTS = {
     "resume": ("resume", ()),
     "copy": ("copy", ("roll",)),
     "evict": ("evict", ()),
+    "compact": ("compact", ("topic",)),
     "sweep": ("sweep", ("purge",)),
     "accept_gap": ("accept gap", ("topic", "partition", "name", "start", "stop", "who", "why")),
     "acknowledge": ("acknowledge", ("topic", "who", "why")),

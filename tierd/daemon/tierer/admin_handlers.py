@@ -99,6 +99,10 @@ def register_uploader_handlers(
         m.sweep_bucket.handled_with_call(
             lambda call, *, dry, purge: tierer.sweeper.run(dry=dry, purge=purge, retry=True, report=call.send_progress)
         ),
+        m.compact.handled_with_call(
+            lambda call, topic, *, dry: tierer.rewrite_reports.compact(topic, dry=dry, report=call.send_progress)
+        ),
+        m.explain_rewrites.handled_by(tierer.rewrite_reports.explain),
         m.recheck_range.handled_by(tierer.recheck_range),
         m.repair_topic_file.handled_by(tierer.publisher.repair_topic_file),
         m.get_gaps.handled_by(tierer.gaps.list_gaps),

@@ -38,6 +38,8 @@ from tierd.tiering.interface.options import (
 )
 from tierd.tiering.interface.repairs import Repair
 from tierd.tiering.retention.preview import ChangedLog, ChangePreview, RetentionPreview
+from tierd.tiering.rewrite.report import CompactResult
+from tierd.tiering.rewrite.rewriter import RewriteResult
 from tierd.tiering.sweep.orphans import SweepResult
 from tierd.tiering.why import Explanation
 from tierd.watch.model.excluded_topics import ExcludedTopic
@@ -223,6 +225,16 @@ def list_keys() -> tuple[KeyUsage, ...]:
 @with_progress(CommandProgress)
 def rotate_keys(*, dry: bool) -> CommandResult:
     """For `tierd keys rotate`: re-encrypt the segments' data keys with the active key."""
+
+
+@with_progress(CommandProgress)
+def compact(topic: str | None, /, *, dry: bool) -> CompactResult:
+    """For `tierd compact`: compact and merge the archived segments of one topic, or of all."""
+
+
+@Procedure
+def explain_rewrites(part: PartitionId, /) -> RewriteResult | None:
+    """For `tierd why`: return which of the partition's segments are not compacted or merged."""
 
 
 @with_progress(CommandProgress)

@@ -47,6 +47,7 @@ from tierd.tiering.repair.presence_check import PresenceCheck, ScheduledVerifier
 from tierd.tiering.retention.emergency_drop import DiskSpaceMonitor, EmergencyDropper, SpaceReclaimer
 from tierd.tiering.retention.manager import RetentionManager
 from tierd.tiering.rewrite.replacement import SegmentReplacer
+from tierd.tiering.rewrite.report import RewriteReports
 from tierd.tiering.rewrite.rewriter import Rewriter
 from tierd.tiering.snapshots.report_writer import NoticeTracker
 from tierd.tiering.status import partition_statuses, status_notes
@@ -112,6 +113,7 @@ class BaseTierer:
         self.rewriter = Rewriter(
             context, SegmentReplacer(context, self.publisher, self.scheduler.runner, self.recheck_object)
         )
+        self.rewrite_reports = RewriteReports(context, self.rewriter)
         self.gaps = GapManager(context, self.scheduler, self.publisher)
         self.notices = NoticeTracker(context)
         full_check = FullCheck(context, self.integrity)
@@ -191,6 +193,8 @@ class BaseTierer:
 
     def _schedule_repair(self, part: PartitionId) -> None:
         self.scheduler.wake(part)
+        if lost := self.scheduler.planner.list_unrepairable(part):
+            self._spawn(self.rewriter.repair(part, lost))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)
@@ -260,7 +264,8 @@ class BaseTierer:
 
     def notes(self) -> list[str]:
         """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""
-        return [*self.context.policies.notes(), *status_notes(self.context, self.scheduler, self.disk_space)]
+        upload_notes = status_notes(self.context, self.scheduler, self.disk_space)
+        return [*self.context.policies.notes(), *upload_notes, *self.rewrite_reports.list_notes()]
 
     async def close(self) -> None:
         """Abandon uploads and close the store and the catalog. Idempotent.

@@ -40,7 +40,7 @@ from tierd.tiering.rewrite.plan import (
 )
 from tierd.tiering.rewrite.replacement import Download, RewriteTotals, SegmentReplacer
 
-_UNKNOWN_OUTCOME = "it has lost offsets, or a transaction whose outcome is not in the archive"
+_UNKNOWN_OUTCOME = "they have lost offsets, or a transaction whose outcome is not in the archive"
 
 
 @dataclass(slots=True, kw_only=True)

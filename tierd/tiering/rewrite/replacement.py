@@ -168,11 +168,11 @@ class SegmentReplacer:
         def check(row: CatalogSegment) -> SkippedRange | None:
             info = context.bucket.store.head(row.remote.log_key)
             if info.storage_class in COLD:
-                return SkippedRange.of(row, Obstacle.COLD, f"it is in the storage class {info.storage_class}")
+                return SkippedRange.of(row, Obstacle.COLD, f"they are in the storage class {info.storage_class}")
             if info.has_legal_hold:
-                return SkippedRange.of(row, Obstacle.LOCKED, "it is under a legal hold")
+                return SkippedRange.of(row, Obstacle.LOCKED, "they are under a legal hold")
             if (until_ms := info.locked_until_ms) is not None and until_ms > context.now_ms():
-                return SkippedRange.of(row, Obstacle.LOCKED, f"it is locked until {format_utc(until_ms)}", until_ms)
+                return SkippedRange.of(row, Obstacle.LOCKED, f"they are locked until {format_utc(until_ms)}", until_ms)
             return None
 
         async def collect(row: CatalogSegment) -> None:
@@ -216,7 +216,7 @@ class SegmentReplacer:
                     result, removal = await clean(number, download)
                     turns[number + 1].set_result(True)
                     if result.is_changed or len(download.rows) > 1:
-                        await self._replace(view, download, result, removal, totals)
+                        await self.replace(view, download, result, removal, totals)
                 report(measure(groups[number]))
             finally:
                 if not turns[number + 1].done():
@@ -244,7 +244,7 @@ class SegmentReplacer:
     @asynccontextmanager
     async def download(self, rows: Group) -> AsyncIterator[Download]:
         """Wait for scratch space, and download the sources for the duration of the block."""
-        needed_bytes, last = 2 * measure(rows), rows[-1]
+        last = rows[-1]
         aborted: list[AbortedEntry] = []
         last_indexes: list[IndexFiles] = []
 
@@ -254,13 +254,19 @@ class SegmentReplacer:
             if row is last:
                 last_indexes.append(files)
 
-        async with self._space.admit(needed_bytes):
-            directory = self._create_directory(needed_bytes)
+        async with self.reserve_directory(measure(rows)) as directory:
+            with_objects = (row for row in rows if row.remote.size_bytes)
+            await self._context.bucket.transfers.for_each(with_objects, fetch, _DOWNLOADS_PER_GROUP)
+            aborted.sort(key=lambda entry: entry.marker_offset)
+            yield Download(rows, directory, last_indexes[0], tuple(aborted))
+
+    @asynccontextmanager
+    async def reserve_directory(self, source_bytes: int) -> AsyncIterator[Path]:
+        """Yield a scratch directory with space for the sources and for their replacement."""
+        async with self._space.admit(2 * source_bytes):
+            directory = self._create_directory(2 * source_bytes)
             try:
-                with_objects = (row for row in rows if row.remote.size_bytes)
-                await self._context.bucket.transfers.for_each(with_objects, fetch, _DOWNLOADS_PER_GROUP)
-                aborted.sort(key=lambda entry: entry.marker_offset)
-                yield Download(rows, directory, last_indexes[0], tuple(aborted))
+                yield directory
             finally:
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
@@ -304,9 +310,17 @@ class SegmentReplacer:
 
         return objects.retry(attempt)
 
-    async def _replace(
-        self, view: PartitionView, download: Download, result: RewrittenGroup, removal: Removal, totals: RewriteTotals
+    async def replace(
+        self,
+        view: PartitionView,
+        download: Download,
+        result: RewrittenGroup,
+        removal: Removal,
+        totals: RewriteTotals,
+        *,
+        replaced: Group = (),
     ) -> None:
+        """Perform steps 3 to 6 for a cleaned *download*. It takes the place of its sources, or of *replaced*."""
         rows, first = download.rows, download.rows[0].remote
         indexes = await asyncio.to_thread(
             _collect_indexes, download, is_compacted=isinstance(removal, RemoveSuperseded)
@@ -324,7 +338,7 @@ class SegmentReplacer:
         was_thinned = any(is_thinned(row.remote.segment_id) for row in rows)
         source = replace(view, directory=download.directory)
         new = await self.upload(source, segment, records, is_thinned=was_thinned or result.is_changed)
-        await self.commit(rows, [new])
+        await self.commit(replaced or rows, [new])
         totals.segments_before += len(rows)
         totals.segments_after += 1
         totals.bytes_before += measure(rows)

@@ -16,8 +16,8 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.retry import Backoff
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.reader.catalog.lost_segments import LostSegment
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
-from tierd.reader.catalog.segment_queries import MAX_OFFSET
 from tierd.reader.catalog.unloaded_pages import NotLoaded
 from tierd.remote.format.failures import Operation
 from tierd.remote.format.rewrites import CleanMark, RewriteState
@@ -28,6 +28,7 @@ from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.rewrite.compaction import CompactionPass
 from tierd.tiering.rewrite.plan import (
     MAX_GROUP_SEGMENTS,
+    Group,
     GroupLimits,
     Obstacle,
     SkippedRange,
@@ -35,12 +36,14 @@ from tierd.tiering.rewrite.plan import (
     is_compaction_due,
     plan_merges,
 )
+from tierd.tiering.rewrite.repair import repair_segment
 from tierd.tiering.rewrite.replacement import Download, RewriteTotals, SegmentReplacer
 from tierd.tiering.upload.segment_uploader import UploadCancelled
 
 log = logging.getLogger(__name__)
 
 _RETRY = Backoff(60_000, 6 * HOUR_MS)
+_RECHECK_MS = 60_000
 _FIRST_MERGE_MS = 10 * 60_000
 """The delay after a start, which leaves the bucket to the uploads and the consumers."""
 _MERGE_AGE_MS = HOUR_MS
@@ -163,6 +166,7 @@ class Rewriter:
             return RewriteResult(name=view.name, waiting=waiting)
 
         async def run(view: PartitionView, result: RewriteResult) -> None:
+            self.last_results.pop(part, None)
             if includes_earlier and self.compacts(view):
                 await self._update(part, partial(replace, compacts_earlier=True))
             await self._compact(view, result, is_forced=True, report=report)
@@ -170,6 +174,23 @@ class Rewriter:
             await self.replacer.publish_head(part)
 
         return await self._run_shielded(view, run)
+
+    async def repair(self, part: PartitionId, lost: Sequence[LostSegment]) -> None:
+        """Rewrite those of the *lost* segments of which a copy is left. The next check of the partition tries again."""
+        context = self._context
+
+        async def run(view: PartitionView, _: RewriteResult) -> None:
+            for loss in (loss for loss in lost if loss.segment_id in context.losses.ids(part)):
+                if (row := context.catalog.segment(part, loss.base, loss.segment_id)) is not None:
+                    await repair_segment(context, self.replacer, view, row)
+
+        view = context.views.get(part)
+        if view is None or not context.held or context.paused is not None or not view.settings.is_uploaded:
+            return
+        try:
+            await self._run_shielded(view, run)
+        except (TierdError, OSError) as error:
+            log.warning("cannot repair a lost segment: %s", error, extra={"partition": str(view.name)})
 
     async def _run_shielded(
         self, view: PartitionView, run: Callable[[PartitionView, RewriteResult], Awaitable[None]]
@@ -180,10 +201,11 @@ class Rewriter:
             result = RewriteResult(name=view.name)
             async with self.replacer.session():
                 await run(self._context.views.get(view.id, view), result)
+            last = self.last_results.pop(view.id, None)
+            if last is not None and not result.totals.segments_before:
+                result.skipped = result.skipped or list(last.skipped)
             if result.skipped or result.waiting:
                 self.last_results[view.id] = result
-            elif result.totals.segments_before:
-                self.last_results.pop(view.id, None)
             self._failures.pop(view.id, None)
             self._context.failures.succeeded(Operation.MAINTENANCE, view.id)
             return result
@@ -237,14 +259,14 @@ class Rewriter:
         while has_more and (stop := await self._plan_compaction(view, result, is_forced=is_forced)) is not None:
             if (blocker := await self.find_blocker()) is not None:
                 result.waiting = blocker
-                self._compact_later(view.id, HOUR_MS)
+                self._compact_later(view.id, _RECHECK_MS)
                 return
             cleaned_to = self._context.catalog.read_rewrites(view.id).cleaned_to
             run = CompactionPass(
                 context=self._context,
                 replacer=self.replacer,
                 view=view,
-                limits=self._read_limits(view),
+                limits=self.read_limits(view),
                 stop=stop,
                 totals=result.totals,
                 report=report,
@@ -288,8 +310,8 @@ class Rewriter:
         return stop if is_forced or is_compaction_due(settings, cleanable, clean_bytes, now_ms) else None
 
     def _compact_later(self, part: PartitionId, delay_ms: int) -> None:
-        """An upload does not shorten the delay, so it is limited to a minute if the partition has no obstacle."""
-        self._compaction_due_ms[part] = self._context.clock.monotonic_ms() + min(delay_ms, 60_000)
+        """An upload does not shorten the delay, so that is limited."""
+        self._compaction_due_ms[part] = self._context.clock.monotonic_ms() + min(delay_ms, _RECHECK_MS)
 
     async def _add_mark(self, view: PartitionView) -> None:
         """Record the offset below which neither tier has a superseded record any more."""
@@ -317,43 +339,62 @@ class Rewriter:
         report: Callable[[int], None] = lambda size_bytes: None,
     ) -> None:
         """Unless it *is_forced*, merge only what no later segment can join, so that each byte is merged once."""
-        context, part, limits = self._context, view.id, self._read_limits(view)
+        context, part, limits = self._context, view.id, self.read_limits(view)
         if not view.settings.remote_storage_enable or not limits.max_bytes or limits.window_ms is None:
             return
-        closed_before_ms = (context.clock.now_ms() - _MERGE_AGE_MS) // limits.window_ms * limits.window_ms
         start = max(view.log_start, context.catalog.erased.of(part))
         start = start if is_forced else max(start, context.catalog.read_rewrites(part).merged_to)
+        closed_before_ms = (context.clock.now_ms() - _MERGE_AGE_MS) // limits.window_ms * limits.window_ms
+        has_more = True
+        while has_more:
+            found = await asyncio.to_thread(self._read_live, part, start)
+            rows = list(takewhile(lambda row: is_forced or row.remote.append_ms < closed_before_ms, found))
+            groups = plan_merges(rows if is_forced else self._select_lasting(view, rows), limits)
+            has_more = len(rows) == _MERGE_ROWS
+            start = rows[-1].remote.next_base if rows else start
+            if has_more and groups and groups[-1][-1] is rows[-1]:
+                start = groups.pop()[0].remote.base  # the next rows may continue it
+            if groups and (blocker := await self.find_blocker()) is not None:
+                result.waiting = blocker
+                break
+            if not await self._merge_groups(view, groups, result, is_forced=is_forced, report=report):
+                break
+            locked = (item.start for item in result.skipped if item.obstacle is Obstacle.LOCKED)
+            if not is_forced:
+                await self._update(part, partial(replace, merged_to=min(locked, default=start)), is_urgent=False)
+        is_complete = context.catalog.read_rewrites(part).merged_to >= context.catalog.copied_to(part)
+        if not is_complete:
+            self._merge_due_ms.setdefault(part, self._find_next_merge_ms(part))
+
+    async def _merge_groups(
+        self,
+        view: PartitionView,
+        groups: Sequence[Group],
+        result: RewriteResult,
+        *,
+        is_forced: bool,
+        report: Callable[[int], None],
+    ) -> bool:
+        """Merge the segments that are neither locked nor cold. Return whether later ones are worth a request.
+
+        If the oldest segment is locked for a time, so are the later ones.
+        """
+        rows = [row for group in groups for row in group]
+        skipped = await self.replacer.inspect(rows[:1])
+        is_all_locked = not is_forced and any(item.until_ms is not None for item in skipped)
+        if not is_all_locked:
+            skipped += await self.replacer.inspect(rows[1:])
+        result.skipped = list(dict.fromkeys((*result.skipped, *skipped)))
+        if is_all_locked:
+            return False
 
         async def join(_: int, download: Download) -> tuple[RewrittenGroup, Removal]:
             return await self.replacer.clean(view, download, None)
 
-        while found := await asyncio.to_thread(self._read_live, part, start):
-            rows = list(takewhile(lambda row: is_forced or row.remote.append_ms < closed_before_ms, found))
-            groups = plan_merges(rows if is_forced else self._select_lasting(view, rows), limits)
-            has_more = len(rows) == _MERGE_ROWS
-            stop = rows[-1].remote.next_base if rows else start
-            if has_more and groups and groups[-1][-1] is rows[-1]:
-                stop = groups.pop()[0].remote.base  # it may continue
-            if groups and (blocker := await self.find_blocker()) is not None:
-                result.waiting = blocker
-                break
-            skipped = await self._inspect([row for group in groups for row in group], is_forced=is_forced)
-            result.skipped += [item for item in skipped if item not in result.skipped]
-            fixed = {item.start for item in skipped}
-            locked_from = min((item.start for item in skipped if item.until_ms is not None), default=MAX_OFFSET)
-            unlocked = (row for group in groups for row in group if is_forced or row.remote.base < locked_from)
-            groups = plan_merges((row for row in unlocked if row.remote.base not in fixed), limits)
-            await self.replacer.rewrite_each(view, groups, join, result.totals, report)
-            if not is_forced:
-                await self._update(part, partial(replace, merged_to=min(stop, locked_from)), is_urgent=False)
-            if not has_more or (locked_from < stop and not is_forced):
-                if len(rows) == len(found) and locked_from >= stop:
-                    return
-                break
-            start = stop
-        else:
-            return
-        self._merge_due_ms.setdefault(part, self._find_next_merge_ms(part))
+        fixed = {item.start for item in skipped}
+        groups = plan_merges((row for row in rows if row.remote.base not in fixed), self.read_limits(view))
+        await self.replacer.rewrite_each(view, groups, join, result.totals, report)
+        return True
 
     def _read_live(self, part: PartitionId, start: int) -> list[CatalogSegment]:
         """Return the next live segments that begin at *start* or later. Blocking."""
@@ -375,13 +416,6 @@ class Rewriter:
         after_ms = self._context.clock.now_ms() + DAY_MS - retention_ms
         return (row for row in rows if row.remote.view.age_anchor_ms > after_ms)
 
-    async def _inspect(self, rows: Sequence[CatalogSegment], *, is_forced: bool) -> list[SkippedRange]:
-        """If the oldest segment is locked for a time, so are the later ones, and they need no request every day."""
-        first = await self.replacer.inspect(rows[:1])
-        if not is_forced and first and first[0].obstacle is Obstacle.LOCKED and first[0].until_ms is not None:
-            return first
-        return first + await self.replacer.inspect(rows[1:])
-
     def _find_next_merge_ms(self, part: PartitionId) -> int:
         """Return the partition's next daily time, soon after the last day's segments are old enough."""
         clock = self._context.clock
@@ -390,7 +424,7 @@ class Rewriter:
 
     # --- both --------------------------------------------------------------------------------------------------------
 
-    def _read_limits(self, view: PartitionView) -> GroupLimits:
+    def read_limits(self, view: PartitionView) -> GroupLimits:
         catalog = self._context.catalog
         lost = merge_spans([*view.lost, *catalog.never_uploaded.spans(view.id), *catalog.gaps.spans(view.id)])
         return GroupLimits.of(view.settings, catalog.read_rewrites(view.id).protected_end, lost)

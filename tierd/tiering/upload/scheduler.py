@@ -7,6 +7,7 @@ after its predecessor, and only if it is then still the next one to upload. Othe
 import asyncio
 import logging
 import random
+import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
@@ -25,6 +26,7 @@ from tierd.reader.catalog.schema import CatalogSegment
 from tierd.remote.errors import ClaimLost
 from tierd.remote.format.failures import Failure, Operation, error_text, is_permanent, is_unavailability
 from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.format.views import CorruptSegment, Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -502,7 +504,11 @@ class UploadPlanner:
         return next((segment for segment in planned if segment.base >= last.next_base), None)
 
     def _lost_ranges(self, part: PartitionId) -> dict[tuple[int, int], int]:
-        return {(loss.base, loss.next_base): loss.size_bytes for loss in self._context.losses.of(part)}
+        """No local file is large enough for a rewritten segment, which `rewrite/repair.py` replaces instead."""
+        return {
+            (loss.base, loss.next_base): sys.maxsize if is_rewritten(loss.segment_id) else loss.size_bytes
+            for loss in self._context.losses.of(part)
+        }
 
     def collect_inputs(self, part: PartitionId) -> UploadInputs:
         row = self._context.catalog.partition(part)

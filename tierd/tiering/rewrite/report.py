@@ -1,0 +1,156 @@
+"""Runs `tierd compact`, and explains for `tierd why` and `tierd status` what is not rewritten. Event loop only."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.base.text import counted
+from tierd.status.text import size
+from tierd.storage.view import PartitionView
+from tierd.tiering.context.tierer_context import TiererContext
+from tierd.tiering.interface.command_results import (
+    CommandOutcome,
+    CommandProgress,
+    ProgressCallback,
+    outcome_of,
+    result_if_unclaimed,
+)
+from tierd.tiering.rewrite.plan import Obstacle, SkippedRange, measure, plan_merges
+from tierd.tiering.rewrite.replacement import RewriteTotals
+from tierd.tiering.rewrite.rewriter import Rewriter, RewriteResult
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompactResult:
+    outcome: CommandOutcome
+    detail: str = ""
+    partitions: tuple[RewriteResult, ...] = ()
+    """Those for which there was something to do. A dry run knows only the totals before the rewrite."""
+
+
+@dataclass(frozen=True, slots=True)
+class RewriteReports:
+    context: TiererContext
+    rewriter: Rewriter
+
+    async def compact(self, topic: str | None, *, dry: bool, report: ProgressCallback) -> CompactResult:
+        """Compact and merge the partitions that this daemon uploads. A failed one does not stop the others."""
+        context = self.context
+        if (refused := result_if_unclaimed(context.claim)) is not None:
+            return CompactResult(outcome=refused.outcome, detail=refused.detail)
+        tiered = (view for view in context.views.values() if view.settings.remote_storage_enable)
+        views = sorted((view for view in tiered if topic in (None, view.name.topic)), key=lambda view: view.name)
+        sizes = {view.id: context.catalog.remote_partition(view.id).size_bytes for view in views}
+        results, first_error = list[RewriteResult](), None
+        total_bytes, done_bytes = sum(sizes.values()), 0
+        for number, view in enumerate(views):
+            worked_bytes = 0
+
+            def on_work(
+                size_bytes: int, number: int = number, start: int = done_bytes, view: PartitionView = view
+            ) -> None:
+                nonlocal worked_bytes
+                worked_bytes += size_bytes // (2 if self.rewriter.compacts(view) else 1)  # compaction has two passes
+                report(CommandProgress(number, len(views), start + min(worked_bytes, sizes[view.id]), total_bytes))
+
+            on_work(0)
+            try:
+                if dry:
+                    result = await self._plan(view, includes_earlier=topic is not None)
+                else:
+                    result = await self.rewriter.run_now(view.id, includes_earlier=topic is not None, report=on_work)
+            except (TierdError, OSError) as error:
+                result, first_error = RewriteResult(name=view.name, waiting=str(error)), first_error or error
+            done_bytes += sizes[view.id]
+            earlier = () if dry and topic is not None else self._list_earlier(view)
+            result = replace(result, skipped=join_skipped([*earlier, *result.skipped]))
+            if result.totals.segments_before or result.skipped or result.waiting:
+                results.append(result)
+            if first_error is not None and (context.outages.is_active or not context.held):
+                break
+        if first_error is not None:
+            return CompactResult(outcome=outcome_of(first_error), detail=str(first_error), partitions=tuple(results))
+        is_waiting = any(result.waiting for result in results)
+        return CompactResult(
+            outcome=CommandOutcome.PINNED if is_waiting else CommandOutcome.DONE, partitions=tuple(results)
+        )
+
+    async def _plan(self, view: PartitionView, *, includes_earlier: bool) -> RewriteResult:
+        """Count the segments that a run would read. Only their keys tell what compaction removes."""
+        catalog = self.context.catalog
+        await self.context.pages.load(view.id)
+        if (waiting := self.rewriter.find_wait(view)) is not None:
+            return RewriteResult(name=view.name, waiting=waiting)
+        rows = await asyncio.to_thread(catalog.committed, view.id, view.log_start, catalog.copied_to(view.id))
+        selected = {
+            row.remote.base: row for group in plan_merges(rows, self.rewriter.read_limits(view)) for row in group
+        }
+        if self.rewriter.compacts(view):
+            start = 0 if includes_earlier else catalog.read_rewrites(view.id).protected_end
+            selected |= {row.remote.base: row for row in rows if row.remote.base >= start and row.remote.size_bytes}
+        skipped = await self.rewriter.replacer.inspect(list(selected.values()))
+        for item in skipped:
+            del selected[item.start]
+        totals = RewriteTotals(segments_before=len(selected), bytes_before=measure(selected.values()))
+        return RewriteResult(name=view.name, totals=totals, skipped=skipped)
+
+    def explain(self, part: PartitionId) -> RewriteResult | None:
+        """Return what the last run has left alone or postponed."""
+        if (view := self.context.views.get(part)) is None:
+            return None
+        last = self.rewriter.last_results.get(part) or RewriteResult(name=view.name)
+        skipped = (item for item in last.skipped if item.stop > view.log_start)
+        return RewriteResult(
+            name=view.name, skipped=join_skipped([*self._list_earlier(view), *skipped]), waiting=last.waiting
+        )
+
+    def list_notes(self) -> Iterator[str]:
+        """Yield what the compaction of each topic's earlier uploads would save."""
+        sizes: Counter[str] = Counter()
+        partitions: Counter[str] = Counter()
+        for view in self.context.views.values():
+            for item in self._list_earlier(view):
+                sizes[view.name.topic] += item.size_bytes
+                partitions[view.name.topic] += 1
+        for topic in sorted(sizes):
+            yield (
+                f"topic {topic} keeps the history that an earlier release uploaded to "
+                f"{counted(partitions[topic], 'partition')}; `tierd compact {topic}` removes the superseded records "
+                f"from it, which saves up to {size(sizes[topic])}"
+            )
+
+    def _list_earlier(self, view: PartitionView) -> list[SkippedRange]:
+        catalog = self.context.catalog
+        if not self.rewriter.compacts(view) or (stop := catalog.read_rewrites(view.id).protected_end) <= view.log_start:
+            return []
+        if not catalog.is_loaded(view.id):
+            return []
+        size_bytes = catalog.bytes_above(view.id, view.log_start) - catalog.bytes_above(view.id, stop)
+        detail = "an earlier release may have uploaded them, or their head was lost"
+        found = SkippedRange(
+            start=view.log_start, stop=stop, size_bytes=size_bytes, obstacle=Obstacle.EARLIER_RELEASE, detail=detail
+        )
+        return [found] if size_bytes else []
+
+
+def join_skipped(ranges: Iterable[SkippedRange]) -> list[SkippedRange]:
+    """Join the adjacent *ranges* that have the same obstacle. The result has the detail of the last one."""
+    joined: list[SkippedRange] = []
+    for item in sorted(ranges, key=lambda item: item.start):
+        if joined and joined[-1].obstacle is item.obstacle and joined[-1].stop >= item.start:
+            previous = joined.pop()
+            added_bytes = item.size_bytes if item.stop > previous.stop else 0
+            joined.append(
+                replace(
+                    item,
+                    start=previous.start,
+                    stop=max(previous.stop, item.stop),
+                    size_bytes=previous.size_bytes + added_bytes,
+                )
+            )
+        else:
+            joined.append(item)
+    return joined

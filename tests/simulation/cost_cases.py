@@ -104,7 +104,9 @@ def _require_close(subject, expected, found):
 def _check_plan(load, settings, requests):
     options = (f"--set={name}={value}" for name, value in settings.items())
     _, document = load.nodes[0].command("plan", "--per-day", "1MiB", *load.plan_options, *options)
-    planned = {name: number * _COUNTED_S / _MONTH_S for name, number in document["months"][0]["requests"].items()}
+    daily = Counter((document["rewrites"] or {}).get("requests"))  # no merge is due in the counted minute
+    steady = Counter(document["months"][0]["requests"]) - daily
+    planned = {name: number * _COUNTED_S / _MONTH_S for name, number in steady.items()}
     counted = Counter(operation for operation, _ in requests)
     _require_close("requests", sum(planned.values()), counted.total())
     _require_close("PUT and LIST", planned["PutObject"] + planned["ListObjectsV2"], counted["put"] + counted["list"])

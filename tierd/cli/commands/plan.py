@@ -212,6 +212,12 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
         )
     if document["wal"] is not None:
         yield from _format_wal(document["wal"])
+    if (rewrites := document["rewrites"]) is not None:
+        yield (
+            f"merging and compaction, included below: {rewrites['segments_per_month']:,} new segments per month,"
+            f" {sum(rewrites['requests'].values()):,} requests: {money(rewrites['requests_cost'])};"
+            f" {size(rewrites['stored_bytes'])} of replaced segments stored: {money(rewrites['storage_cost'])}"
+        )
     for month in document["months"]:
         share = "" if nodes is None else f", of which {money(month['partial_cost'])} for partial uploads"
         yield (

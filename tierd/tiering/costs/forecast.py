@@ -4,9 +4,10 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from typing import Any
 
-from tierd.config.bucket import Prices
+from tierd.config.bucket import COLD, Prices
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS, HOUR_MS, TopicSettings
 from tierd.reader.wal.tail import has_wal_keys
@@ -25,6 +26,7 @@ from tierd.tiering.costs.report import (
     storage_price,
     sum_by_class,
 )
+from tierd.tiering.costs.rewrite_load import RewriteLoad
 from tierd.tiering.interface.options import (
     COMMIT_WITHIN_MS,
     MAX_PROBED_TOPICS,
@@ -95,6 +97,7 @@ MANIFEST_BYTES = 2_000
 _MIN_SPAN_MS = DAY_MS // 24
 """Segments that span less time than this are too few to estimate a write rate."""
 _MONTHS = (1, 12)
+_MONTHS_UNTIL_MERGED = 1.5 / 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,10 +156,16 @@ class _Growth:
     partial_uploads: int = 0
     requests: Mapping[str, int] = field(default_factory=dict)
     """Those that store the objects."""
+    rewrites: RewriteLoad = field(default_factory=RewriteLoad)
 
     @property
     def uploads(self) -> int:
         return self.segments + self.partial_uploads
+
+    def count_stored(self, months: float) -> float:
+        """Return the segments that the uploads of *months* leave. Those of the last days are not replaced yet."""
+        recent = min(months, _MONTHS_UNTIL_MERGED)
+        return self.uploads * (recent + (months - recent) * self.rewrites.kept_share)
 
 
 _Partitions = Sequence[tuple[PartitionSizes, _Growth]]
@@ -211,14 +220,15 @@ def _forecast(
         default_age_ms=assumptions.default_age_ms,
     )
     estimate_growth = _estimate_own_growth if nodes is None else _estimate_watch_growth
-    growing = list(zip(partitions, estimate_growth(partitions, remote, assumptions), strict=True))
+    growths = zip(partitions, estimate_growth(partitions, remote, assumptions), strict=True)
+    growing = [(sizes, _with_rewrites(sizes.settings, growth, remote, assumptions)) for sizes, growth in growths]
     by_topic: dict[str, list[tuple[PartitionSizes, _Growth]]] = {}
     for partition, growth in growing:
         by_topic.setdefault(partition.topic, []).append((partition, growth))
     topics = [_estimate_topic(prices, model, by_topic[name], assumptions) for name in sorted(by_topic)]
     shared = model.count_shared(_list_activities(model, growing, _MONTHS[-1]))
     reads = _count_reads(remote, assumptions)
-    wal = _estimate_wal(prices, model, growing)
+    wal, rewrites = _estimate_wal(prices, model, growing), _estimate_rewrites(prices, remote, growing)
     months = [_estimate_month(prices, model, topics, growing, assumptions, month) for month in _MONTHS]
     return {
         "currency": prices.currency,
@@ -231,7 +241,8 @@ def _forecast(
         "beside": _price_requests(prices, shared),
         "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumptions)},
         "wal": wal,
-        "months": months if wal is None else [_add_wal(month, wal) for month in months],
+        "rewrites": rewrites,
+        "months": [reduce(_add_item, filter(None, (wal, rewrites)), month) for month in months],
     }
 
 
@@ -262,9 +273,41 @@ def _estimate_wal(prices: Prices, model: RequestModel, partitions: _Partitions) 
     }
 
 
-def _add_wal(month: Mapping[str, Any], wal: Mapping[str, Any]) -> dict[str, Any]:
-    requests = Counter(month["requests"]) + Counter(wal["requests"])
-    sums = {key: month[key] + wal[key] for key in ("stored_bytes", "storage_cost", "requests_cost", "cost")}
+def _with_rewrites(
+    settings: TopicSettings, growth: _Growth, remote: RemoteSettings, assumptions: Assumptions
+) -> _Growth:
+    if remote.s3.storage_class.log in COLD:
+        return growth
+    has_source = assumptions.is_mirror or assumptions.watch_nodes is not None
+    compacts = settings.tierd_archive_compact if has_source else settings.compacted
+    load = RewriteLoad.estimate(settings, growth.uploads, growth.bytes_per_day or 0, compacts=compacts)
+    return replace(growth, rewrites=load)
+
+
+def _estimate_rewrites(prices: Prices, remote: RemoteSettings, partitions: _Partitions) -> dict[str, Any] | None:
+    """Estimate a month of merging and compaction, if there is any. What compaction saves depends on the keys."""
+    loads = [(sizes.settings, growth.rewrites) for sizes, growth in partitions if growth.rewrites.written]
+    if not loads:
+        return None
+    requests: Counter[str] = Counter()
+    for _, load in loads:
+        requests += load.count_requests() + _count_monthly_objects(load.written_bytes / 30, round(load.written), remote)
+    priced = _price_requests(prices, requests)
+    stored_bytes = round(sum(load.measure_replaced(settings.tierd_delete_delay_ms) for settings, load in loads))
+    storage_cost = storage_price(prices, stored_bytes, remote.s3.storage_class.log)
+    return {
+        "segments_per_month": round(sum(load.written for _, load in loads)),
+        "requests": priced["requests"],
+        "requests_cost": priced["cost"],
+        "stored_bytes": stored_bytes,
+        "storage_cost": storage_cost,
+        "cost": priced["cost"] + storage_cost,
+    }
+
+
+def _add_item(month: dict[str, Any], item: Mapping[str, Any]) -> dict[str, Any]:
+    requests = Counter(month["requests"]) + Counter(item["requests"])
+    sums = {key: month[key] + item[key] for key in ("stored_bytes", "storage_cost", "requests_cost", "cost")}
     return {**month, **sums, "requests": dict(sorted(requests.items()))}
 
 
@@ -373,8 +416,8 @@ def _list_activities(model: RequestModel, partitions: _Partitions, month: int) -
             topic=partition.topic,
             uploads=growth.uploads,
             evictions=growth.uploads if has_local_limit and not model.watch_nodes else 0,
-            expiries=growth.uploads * min(1, max(0, month - retained_months)),
-            stored=len(partition.closed) + growth.uploads * min(month - 0.5, retained_months),
+            expiries=growth.uploads * growth.rewrites.kept_share * min(1, max(0, month - retained_months)),
+            stored=len(partition.closed) + growth.count_stored(min(month - 0.5, retained_months)),
         )
         activities.append(activity)
     return activities
@@ -401,7 +444,9 @@ def _estimate_month(
     month: int,
 ) -> dict[str, Any]:
     """Estimate the requests during the given month and the storage at its end, taking retention into account."""
-    added = sum(growth.uploads * min(month, _estimate_retained_months(sizes, growth)) for sizes, growth in partitions)
+    added = sum(
+        growth.count_stored(min(month, _estimate_retained_months(sizes, growth))) for sizes, growth in partitions
+    )
     stored = sum(_stored_bytes_after(topic, month) for topic in topics) + MANIFEST_BYTES * round(added)
     activities = _list_activities(model, partitions, month)
     requests = _count_partition_requests(model, partitions, month) + _count_reads(model.remote, assumptions)

@@ -114,6 +114,15 @@ def find_local_file(store: ObjectStore, key: str) -> Path | None:
     return find_local_file(store.plain, key) if isinstance(store, ReadOnlyStore) else None
 
 
+def remove_overlays(store: ObjectStore) -> ObjectStore:
+    """Return the store below all overlays among the wrappers of *store*, which shows the bucket as it is now."""
+    below = store
+    while isinstance(store, ReadOnlyStore):
+        below = store.plain if isinstance(store, OverlayStore) else below
+        store = store.plain
+    return below
+
+
 def _read_pieces(item: LocalObject, start: int, stop: int | None) -> Iterator[bytes]:
     stop = item.info.size if stop is None else min(stop, item.info.size)
     with item.open() as file:

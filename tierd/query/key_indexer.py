@@ -30,6 +30,7 @@ from tierd.reader.key_index import (
     join_ranges,
     select_current,
 )
+from tierd.reader.segments.replacements import is_replaced
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.features.not_checked import VersionsUnreadable
@@ -118,10 +119,9 @@ def _extend(
                 offset = item.stop
             report.segments += 1
         except UNREADABLE as error:
-            cause, detail = explain(error)
-            if missing and (missing[-1].stop, missing[-1].detail) == (offset, detail):
-                offset = missing.pop().start
-            missing.append(MissingRecords(log.topic, log.partition, offset, read.stop, cause, detail))
+            if isinstance(error, NotFound) and is_replaced(bucket, segment):
+                return  # the next run indexes its replacement
+            _add_missing(missing, MissingRecords(log.topic, log.partition, offset, read.stop, *explain(error)))
 
     group, (reads, ahead) = bucket.transfers.group(Priority.BULK), tee(index.find_unindexed(plan))
     downloads = ReadAhead(bucket, group, ahead, count_bytes, _WINDOW_BYTES)
@@ -138,6 +138,11 @@ def _extend(
     for problem in (*missing, *index.problems):
         report.add_problem(problem)
     return missing
+
+
+def _add_missing(missing: list[MissingRecords], new: MissingRecords) -> None:
+    is_continued = bool(missing) and (missing[-1].stop, missing[-1].detail) == (new.start, new.detail)
+    missing.append(replace(new, start=missing.pop().start) if is_continued else new)
 
 
 # --- Adds ranges to the key index of one partition, and keeps the number of its objects small. Blocking.

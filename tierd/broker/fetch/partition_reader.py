@@ -23,7 +23,7 @@ from tierd.protocol.fetch import FetchPartition, PartitionFetched
 from tierd.protocol.primitives import TopicKey
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.format.batch import encode_batch, rebuild_batch
-from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.records import Record
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
@@ -329,7 +329,7 @@ class PartitionReader:
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         partition, committed = read.request.partition, read.request.committed
         records = read.records.share(read.records.records)
-        if records.length == 0:
+        if records.length == 0 or _is_needless_empty_batch(records, read.request):
             records.release()
             if partition.has_remote_hole(want.offset, read.request.stop):
                 state.failed = True
@@ -351,6 +351,16 @@ class PartitionReader:
 
 
 _EMPTY = PartitionFetched(-1)
+
+
+def _is_needless_empty_batch(records: LogSlice, request: RemoteReadRequest) -> bool:
+    """Return whether *records* is the empty batch that ends the remote range, and local batches can take its place."""
+    local_log = request.partition.log
+    end = local_log.last_stable if request.committed else local_log.high_watermark
+    if records.length != HEADER_BYTES or not local_log.local_start == request.stop < end:
+        return False
+    (span,) = records.spans
+    return not parse_header(os.pread(span.fd, HEADER_BYTES, span.position)).is_legacy
 
 
 def _is_usable(read: RemoteRead, max_bytes: int) -> bool:

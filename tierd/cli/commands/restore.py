@@ -54,6 +54,7 @@ from tierd.config.topic_definitions import add_unit
 from tierd.query.records.not_covered import NotCovered
 from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.listing.reported_coverage import VANISHED
+from tierd.reader.segments.replacements import SegmentReplaced
 from tierd.reader.segments.segment_objects import SegmentCache
 from tierd.reader.verify.findings import FindingKind
 from tierd.recovery.replay.target_settings import SettingsScope
@@ -88,6 +89,7 @@ from tierd.tiering.snapshots.restore_policy import (
 from tierd.tiering.snapshots.resume_point import describe_unsupported_groups
 
 _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
+_MAX_REPLANS = 20
 
 
 @click.command("restore", epilog="Example: tierd restore --remote s3://my-bucket/logs/ --to restored")
@@ -211,7 +213,13 @@ def restore(
             print_as_of_note(settings)
             return thaw.run(inventory.bucket, partial(_rehearse, inventory, request, flags, target))
     assert target is not None
-    return _run(settings, request, flags, target, dry_run=dry_run, as_json=as_json)
+    run = partial(_run, settings, request, flags, target, dry_run=dry_run, as_json=as_json)
+    for _ in range(_MAX_REPLANS):
+        try:
+            return run()
+        except SegmentReplaced:
+            click.echo("note: segments were rewritten in the bucket; continuing with the new ones", err=True)
+    return run()
 
 
 def _run(

@@ -62,6 +62,7 @@ def serve_inventory(
         purge_cache=partial(reader.purge, inventory.catalog.find_committed),
         wal=wal,
     )
+    reader.follow_rewrites = poller.follow_rewrites
     reader.pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.

@@ -429,8 +429,8 @@ def find_selected_end(log: PartitionLog, start: int, selection: Selection) -> in
 
 def describe_compacted_state(topic: str, partitions: Sequence[int]) -> NotCovered:
     message = (
-        f"{name_partitions(topic, partitions)}: compaction may have removed records before they were archived, so "
-        "keys that were written again after the selected range may be missing or outdated"
+        f"{name_partitions(topic, partitions)}: compaction may have removed records, so keys that were written "
+        "again after the selected range may be missing or outdated"
     )
     return NotCovered(kind=NotCoveredKind.COMPACTED_STATE, topic=topic, partitions=tuple(partitions), message=message)
 

@@ -278,7 +278,7 @@ class RecordReader:
             found += _describe_bounds(plan, self._requested_of(plan.log))
         if self._where is not None:
             found += self._where.not_covered()
-        if compacted := self._list_compacted():
+        if compacted := sorted({*self._list_compacted(), *self._list_compacted_meanwhile()}):
             found.append(describe_compacted_state(self.plans[0].log.topic, compacted))
         found += self.describe_split_transactions()
         return [
@@ -304,6 +304,12 @@ class RecordReader:
         """Return the partitions in which a record after the selection may have replaced a selected one."""
         finished = (plan.log for plan in self.plans if plan.log.partition not in self._unfinished)
         return [log.partition for log in finished if self._may_lack_values(log)]
+
+    def _list_compacted_meanwhile(self) -> Iterator[int]:
+        """Yield the partitions in which a record that was archived during the read may have replaced a selected one."""
+        for log in (plan.log for plan in self.plans if plan.log.compacted_below > plan.start):
+            if log.segments.follower is not None and log.segments.follower.may_lack_values:
+                yield log.partition
 
     def _may_lack_values(self, log: PartitionLog) -> bool:
         selection = self._selection_of(log)

@@ -2,7 +2,8 @@
 
 from array import array
 from collections.abc import Generator, Iterator
-from functools import cache, cached_property
+from dataclasses import replace
+from functools import cache, cached_property, partial
 from itertools import chain
 
 from tierd.base.errors import CorruptFile, TierdError
@@ -15,9 +16,12 @@ from tierd.query.records.events import UNREADABLE, Event, Formatter, MissingCaus
 from tierd.query.records.plan import PartitionLog, SegmentRead
 from tierd.query.records.selection import Selection
 from tierd.query.records.transactions import SegmentOutcomes, TransactionOutcomes
+from tierd.reader.inventory.segment_list import Replacement
 from tierd.reader.segments.append_time import latest_plausible_ms
 from tierd.reader.segments.transactions import TransactionOutcome, outcome_of
+from tierd.remote.format.rewrites import is_thinned
 from tierd.remote.stores.factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.format import records
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.batch_walk import ReadRules, find_batches
@@ -29,6 +33,8 @@ _PROGRESS_BYTES = 4 * MIB
 """An empty block follows this many bytes of skipped batches."""
 _MAX_RETRIES = 2
 """How often a segment is downloaded again from a corrupt batch on, in case only the response was corrupt."""
+_MAX_FOLLOWS = 3
+"""How often a read continues with a newer head. A busy partition always has one, even if the damage is real."""
 LOST_BEFORE_UPLOAD = "the data was lost before it was archived; `tierd verify --deep` lists all losses"
 _UNKNOWN = (
     "the end marker of the transaction is missing or unreadable, so it may have been aborted; "
@@ -57,6 +63,7 @@ class SegmentReader:
         self._lost = log.losses.recorded
         self._segment = read.row.remote
         self._transactions = transactions
+        self._create_reader = partial(SegmentReader, formatter=formatter, rules=rules, where=where)
         self._decoder = BatchDecoder(
             log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption, rules, log.latest, where
         )
@@ -69,13 +76,45 @@ class SegmentReader:
         """Set until a batch has confirmed it."""
         self._corruption: CorruptFile | None = None
         """Why the batches from `_offset` up to the next valid one are skipped."""
+        self.follower, self.follows_left = log.segments.follower, _MAX_FOLLOWS
         self.is_past_horizon = False
         self.is_compacted = False
         """Whether it has passed an offset whose record compaction has removed."""
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:
-        """Raises RemoteUnavailable."""
-        return self._decoder.decode(self._steps(downloads))
+        """If a rewrite has replaced the segment, the read continues in the new one. Raises RemoteUnavailable."""
+        for event in self._decoder.decode(self._steps(downloads)):
+            if isinstance(event, MissingRecords) and (found := self._find_replacement(event)):
+                start = event.start
+                break
+            yield event
+        else:
+            return
+        yield from self._read_again(found, start)
+
+    def _find_replacement(self, missing: MissingRecords) -> Replacement | None:
+        if self.follower is None or not missing.may_be_damage or not self.follows_left:
+            return None
+        return self.follower.find_replacement(self._log.segments, self._segment, missing.start)
+
+    def _read_again(self, found: Replacement, start: int) -> Iterator[Event]:
+        bucket, log, stop = self._bucket, replace(self._log, segments=found.segments), self._read.stop
+        reads = []
+        for row in found.rows:  # one from the write-ahead log may overlap an uploaded one
+            if start < (end := min(stop, row.remote.next_base)):
+                reads.append(SegmentRead(row, start, end))
+                start = end
+        with bucket.transfers.group(Priority.BULK) as group:
+            transactions = TransactionOutcomes(bucket, group, log)
+            downloads = ReadAhead(bucket, group, (read for read in reads if read.size_bytes), lambda _: None)
+            for read in reads:
+                reader = self._create_reader(bucket, log, read, self._selection, transactions)
+                reader.follower, reader.follows_left = self.follower, self.follows_left - 1
+                yield from reader.events(downloads)
+                self.is_compacted |= reader.is_compacted
+                self.is_past_horizon = reader.is_past_horizon
+                if reader.is_past_horizon:
+                    return
 
     def _steps(self, downloads: ReadAhead) -> Iterator[_Step]:
         try:
@@ -225,7 +264,8 @@ class SegmentReader:
         if self._corruption is not None:
             yield from self._report_error(offset, self._corruption)
             return
-        complete_from = 0 if self._read.row.has_all_records else min(self._log.compacted_below, offset)
+        compacted_below = offset if is_thinned(self._segment.segment_id) else min(self._log.compacted_below, offset)
+        complete_from = 0 if self._read.row.has_all_records else compacted_below
         unexplained = merge_spans([*self._lost, (complete_from, offset)])
         self.is_compacted |= bool(uncovered(unexplained, self._offset, offset))
         for start, stop in unexplained:

@@ -21,6 +21,7 @@ from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment
 from tierd.reader.inventory.segment_list import SegmentWindow, TimeBounds
 from tierd.reader.key_index import ExcludedRanges
+from tierd.reader.segments.replacements import is_replaced
 from tierd.reader.segments.transactions import (
     AbortSearch,
     TransactionOutcome,
@@ -109,7 +110,11 @@ class TransactionOutcomes:
     def check_last_snapshot(self) -> None:
         """Raise an UNREADABLE error if the last stable offset may be too low, because an older snapshot supplied it."""
         if last := next((row.remote for row in reversed(self._list.tail.rows) if row.remote.size_bytes), None):
-            self._open_after(last)
+            try:
+                self._open_after(last)
+            except NotFound:
+                if not is_replaced(self._bucket, last):  # otherwise the scan has read it before the rewrite
+                    raise
 
     def _use(self, window: SegmentWindow, rows: Sequence[CatalogSegment]) -> None:
         """Search *rows*, which end with those of *window*."""

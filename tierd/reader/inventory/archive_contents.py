@@ -33,6 +33,7 @@ from tierd.reader.inventory.partition_scanner import DEFAULT_OPTIONS, PartitionS
 from tierd.reader.inventory.recovery_time import find_times_before_addition
 from tierd.reader.inventory.segment_list import (
     OlderSegments,
+    RewriteFollower,
     SegmentList,
     SegmentTable,
     SegmentWindow,
@@ -317,13 +318,16 @@ class ArchiveContents:
         found, head = found or self.partition(topic, number), inventory.heads.get(part)
         start, keys = inventory.listed_from(part), inventory.bucket.keys
         tail = SegmentWindow.of((start or found.view.log_start, found.view.log_end), found.rows, head, keys)
+        if (head is None or not start) and len(tail.rows) > PAGE_SEGMENTS:  # a read keeps those of all its partitions
+            tail = replace(tail, rows=SegmentTable(self._blocks, tail.rows).rows)
+        scanner, runs_after = PartitionScanner(inventory.bucket, inventory.catalog), inventory.runs_of(part)
+        head_key = keys.head(topic.original_name, topic.topic_id, number)
+        follower = RewriteFollower(scanner, head_key, runs_after, tail) if inventory.has_owner else None
         if head is None or not start:
             corrupt = (key for key in inventory.unreadable if _is_head_of(keys.parse(key), part))
-            if len(tail.rows) > PAGE_SEGMENTS:  # a read keeps the lists of all its partitions
-                tail = replace(tail, rows=SegmentTable(self._blocks, tail.rows).rows)
-            return SegmentList(tail, next(corrupt, None))
-        older = OlderSegments(PartitionScanner(inventory.bucket, inventory.catalog), head, inventory.runs_of(part))
-        self._lists[part] = SegmentList(tail, None, older, partial(self._get_complete_list, part))
+            return SegmentList(tail, next(corrupt, None), follower=follower)
+        older, scan_completely = OlderSegments(scanner, head, runs_after), partial(self._get_complete_list, part)
+        self._lists[part] = SegmentList(tail, None, older, scan_completely, follower=follower)
         return self._lists[part]
 
     def _get_complete_list(self, part: PartitionId) -> SegmentList | None:

@@ -220,10 +220,18 @@ class BucketInventory:
         """
         self._metadata.begin_scan(depth)
         self._options, self._depth = options, depth
+        known_lost = self.list_lost()
         while True:
             try:
                 with self._taking_damaged() as damaged, stoppable_group(self.bucket) as (bucket, group):
-                    return self._scan(bucket, group, names, damaged, incremental=incremental)
+                    topics = self._scan(bucket, group, names, damaged, incremental=incremental)
+                # A rewrite may have switched the head, and deleted some of the old run, before the listing.
+                lost = self.list_lost() - known_lost
+                if not any(self.heads[part].has_rewritten for part in lost if part in self.heads):
+                    return topics
+                known_lost |= lost
+                self.damaged |= lost
+                self._metadata.begin_scan(depth)
             except CorruptFile as error:
                 if depth is not None and not depth.is_serving:
                     return self.scan(options, names=names)

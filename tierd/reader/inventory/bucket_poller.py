@@ -12,6 +12,7 @@ from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.errors import ArchiveNotFound, DiskFull, TierdError
+from tierd.base.futures import consume_exception
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import Span
@@ -21,7 +22,7 @@ from tierd.reader.inventory.bucket_inventory import BucketInventory
 from tierd.reader.inventory.partition_scanner import FOR_SERVING, ScanDepth
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
 from tierd.remote.format.failures import is_unavailability
-from tierd.remote.format.heads import HeadFields
+from tierd.remote.format.heads import HeadFields, read_head
 from tierd.remote.format.views import ArchivedTopic
 from tierd.remote.stores.factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority
@@ -100,6 +101,7 @@ class BucketPoller:
         """Returns the lost segments that an uploader has found. A scan reads no records, and skips most listings."""
         self._erased: dict[PartitionId, _ErasureVersion] = {}
         self._scanning = asyncio.Lock()
+        self._following: dict[PartitionId, asyncio.Task[None]] = {}
         self._topics: dict[Uuid, ArchivedTopic] = {}
         self._pending = PendingTopicChanges()
         self._has_scanned = False
@@ -202,6 +204,26 @@ class BucketPoller:
     async def rescan(self) -> None:
         """Scan now. Raises RemoteUnavailable, DiskFull."""
         await self._scan(Priority.METADATA, incremental=True)
+
+    async def follow_rewrites(self, part: PartitionId) -> None:
+        """Scan now if a rewrite may have deleted the objects that a read has missed. Raises like `rescan`.
+
+        Concurrent callers share one scan, which continues if they are cancelled.
+        """
+        if (task := self._following.get(part)) is None:
+            task = self._following[part] = asyncio.create_task(self._scan_if_rewritten(part))
+            task.add_done_callback(lambda _: self._following.pop(part))
+            task.add_done_callback(consume_exception)
+        await asyncio.shield(task)
+
+    async def _scan_if_rewritten(self, part: PartitionId) -> None:
+        if (row := self._inventory.catalog.partition(part)) is None:
+            return
+        bucket, name = self.bucket, (row.topic, part.topic_id, part.partition)
+        read = partial(read_head, bucket.store, bucket.keys, *name, omits=lambda _: True)
+        stored = await bucket.transfers.run(read, Priority.METADATA)
+        if stored is not None and stored.head.has_rewritten:
+            await self._scan(Priority.METADATA, incremental=True, due=[part])
 
     def log_config_warnings(self) -> None:
         """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""

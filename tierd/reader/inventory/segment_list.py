@@ -1,9 +1,10 @@
 """A partition's segments for readers. Those of a long partition are listed window by window, on demand. Blocking."""
 
+import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import merge
 from itertools import batched, chain, islice
 from operator import itemgetter
@@ -13,18 +14,20 @@ from weakref import WeakSet
 
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
-from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
-from tierd.reader.catalog.overlap_resolution import epoch_at, missing_ranges
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
+from tierd.reader.catalog.overlap_resolution import epoch_at, find_unique_offsets, missing_ranges
 from tierd.reader.catalog.remote_segment import RemoteSegment
-from tierd.reader.catalog.schema import CatalogSegment, from_row, to_row
+from tierd.reader.catalog.schema import CatalogSegment, CopyState, from_row, to_row
 from tierd.reader.catalog.segment_loader import ListedSegment, group_segments, load_row, rows_from_head
-from tierd.reader.inventory.head_summary import EntryBlock, HeadSummary, SpillFile
+from tierd.reader.inventory.head_summary import EntryBlock, HeadSummary, SpillFile, load_summary
 from tierd.reader.inventory.partition_scanner import PartitionScanner, RunsAfter
 from tierd.reader.listing.folders import PAGE_SEGMENTS, list_bases
 from tierd.reader.listing.partition_windows import BlockStore, PackedSequence, split_into_windows
 from tierd.remote.format.head_pages import HeadEntry, segment_tag
 from tierd.remote.format.heads import ALL_OFFSETS, Head
+from tierd.remote.format.rewrites import is_rewritten, is_thinned
 from tierd.remote.object_keys import Keys
+from tierd.remote.wrappers.overlay import remove_overlays
 
 KEPT_SEGMENTS = 128
 """The first windows of a partition stay loaded up to this many segments, so that a short plan is listed only once."""
@@ -121,6 +124,15 @@ class OlderSegments:
                 return SegmentWindow.of((begin, end), rows, self.head, bucket.keys)
             margin = 8 * margin or 2
 
+    def list_if_changed(self, window: SegmentWindow) -> list[RemoteSegment]:
+        """Return the head's segments in *window* if a rewrite may have replaced some of them since, or else none."""
+        rewritten = {row.remote.segment_id for row in window.rows if is_rewritten(row.remote.segment_id)}
+        if not (rewritten or window.lost_segments):
+            return []
+        head = self.head.with_entries(tuple(self.head.read_between(window.start, window.stop)))
+        named = [row.remote for row in rows_from_head(self.scanner.bucket.keys, head, except_for=())]
+        return named if window.lost_segments or rewritten - {item.segment_id for item in named} else []
+
     def read_all(self, stop: int) -> Iterator[CatalogSegment]:
         """Yield the readable segments that start below *stop*, from one listing of the partition's folder."""
         head, store, keys = self.head, self.scanner.bucket.store, self.scanner.bucket.keys
@@ -156,6 +168,76 @@ class OlderSegments:
         return self.head.with_entries(tuple(entries)), len(before) <= margin, reaching <= margin
 
 
+class Replacement(NamedTuple):
+    segments: SegmentList
+    """The partition according to a later head."""
+    rows: Sequence[CatalogSegment]
+    """Those of its segments that have the missed offsets, without a gap."""
+
+
+class RewriteFollower:
+    """Finds the segments that have replaced those of a read, once their objects are deleted. Thread-safe.
+
+    It sends no request before a read has missed something.
+    """
+
+    def __init__(self, scanner: PartitionScanner, head_key: str, runs_after: RunsAfter, planned: SegmentWindow) -> None:
+        """*planned* is the tail of the read's list. Its last segments may be converted from the write-ahead log."""
+        self._scanner = replace(scanner, bucket=replace(scanner.bucket, store=remove_overlays(scanner.bucket.store)))
+        self._head_key, self._runs_after, self._planned = head_key, runs_after, planned
+        self._lock = threading.Lock()
+        self._head: HeadSummary | None = None
+        self._latest: SegmentList | None = None
+        self.may_lack_values = False
+        """Whether a record after the planned end may have superseded one that the read would have returned."""
+
+    def find_replacement(self, used: SegmentList, segment: RemoteSegment, start: int) -> Replacement | None:
+        """Look for *segment* from *start* on in a later list than *used*. Raises RemoteUnavailable."""
+        with self._lock:
+            if self._latest is None or self._latest is used or not _has_other_rows(self._latest, segment, start):
+                self._refresh()
+            if self._latest is None or self._latest is used:
+                return None
+            rows = list(self._latest.rows(start, segment.next_base))
+            return Replacement(self._latest, rows) if self._accept([segment], rows, (start, ALL_OFFSETS)) else None
+
+    def reload(self, window: SegmentWindow, planned: Sequence[RemoteSegment], span: Span) -> SegmentWindow:
+        """Return a later head's window for *span* if it has all *planned* segments' records, and otherwise *window*."""
+        with self._lock, suppress(CorruptFile):
+            self._refresh()
+            if self._head is not None:
+                later = OlderSegments(self._scanner, self._head, self._runs_after).load(*span)
+                return later if self._accept(planned, later.rows, span) else window
+        return window
+
+    def _accept(self, planned: Sequence[RemoteSegment], rows: Sequence[CatalogSegment], span: Span) -> bool:
+        """Return whether *rows* have the offsets of *planned* in *span* with the same leader epochs."""
+        assert self._head is not None
+        for segment in planned:
+            row = CatalogSegment(remote=segment, state=CopyState.COPY_FINISHED)
+            if intersect(find_unique_offsets(row, rows, 0, follows_elections=False), *span):
+                return False
+        new_ids = {row.remote.segment_id for row in rows} - {segment.segment_id for segment in planned}
+        self.may_lack_values |= any(map(is_thinned, new_ids)) and self._head.end_offset > self._planned.stop
+        return True
+
+    def _refresh(self) -> None:
+        with suppress(CorruptFile):  # the read reports what it has missed
+            head = load_summary(self._scanner.bucket, self._head_key, SpillFile(None), self._head, is_lazy=True)
+            if head is None or not head.has_rewritten or head.last_entry is None or head == self._head:
+                return
+            older = OlderSegments(self._scanner, head, self._runs_after)
+            tail = older.load(head.last_entry.base, head.last_entry.next_base)
+            later = [row for row in self._planned.rows if row.remote.next_base > tail.stop]
+            rows = sorted([*tail.rows, *later], key=lambda row: row.remote.base)
+            tail = replace(tail, stop=max(tail.stop, self._planned.stop), rows=rows)
+            self._head, self._latest = head, SegmentList(tail, None, older)
+
+
+def _has_other_rows(segments: SegmentList, segment: RemoteSegment, offset: int) -> bool:
+    return any(row.remote.segment_id != segment.segment_id for row in segments.rows(offset, offset + 1))
+
+
 class SegmentList:
     """The segments of one partition, for readers.
 
@@ -168,7 +250,10 @@ class SegmentList:
         corrupt_head: str | None = None,
         older: OlderSegments | None = None,
         scan_completely: Callable[[], SegmentList | None] = lambda: None,
+        *,
+        follower: RewriteFollower | None = None,
     ) -> None:
+        self.follower = follower
         self.tail = tail
         """The end of the partition, or all of it."""
         self.corrupt_head = corrupt_head
@@ -284,6 +369,8 @@ class SegmentList:
         if self._older is None:
             return self.tail
         window = self._older.load(start, stop)
+        if self.follower is not None and (planned := self._older.list_if_changed(window)):
+            window = self.follower.reload(window, planned, (start, stop))
         self._windows.add(window)
         if sum(len(item.rows) + 1 for item in (*self._kept, window)) <= KEPT_SEGMENTS:
             self._kept.append(window)

@@ -14,6 +14,7 @@ from tierd.base.text import counted
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.remote.format.documents import Id
 from tierd.remote.format.heads import ALL_OFFSETS, HeadFields, LossMap, LossState
+from tierd.remote.format.rewrites import is_rewritten, is_thinned
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.offset_gaps import merge_gaps
@@ -24,6 +25,7 @@ from tierd.storage.state.offset_gaps import merge_gaps
 COMPACTED = "some offsets have no record; the topic is or was compacted"
 UNEXPLAINED = "compaction could explain this, but the bucket does not record whether the topic was compacted"
 RECORDED_LOSS = "records are missing: their loss was recorded when the partition was archived"
+_THINNED = "some offsets have no record; tierd has compacted the segment, or erased keys from it"
 _INDEXED = "records are missing: the segment's indexes refer to records that it does not contain"
 _NOT_COMPACTED = "records are missing, and the topic's cleanup policy does not include compaction"
 _MAX_RANGES = 20
@@ -116,6 +118,8 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     holes = sorted(set(holes) - set(in_index))
     findings = _report_recorded_loss(recorded, segment_id)
     findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
+    if is_thinned(segment_id):
+        return [*findings, _thinned(start, coverage.next_base, segment_id)]
     compacted_below = ALL_OFFSETS if coverage.has_compacted_batch else evidence.compacted_below
     if compacted_below is None:
         findings += _findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id)
@@ -144,6 +148,8 @@ def check_record_count(
     compacted_below = evidence.compacted_below
     if index_proves_loss:
         return [*findings, Finding(Verdict.FAILURE, start, stop, _INDEXED + hint, segment_id)]
+    if is_thinned(segment_id):
+        return [*findings, _thinned(start, stop, segment_id)]
     if compacted_below is None:
         return [*findings, Finding(Verdict.WARNING, start, stop, f"{count}; {UNEXPLAINED}", segment_id)]
     uncompacted = max(start, compacted_below)
@@ -168,6 +174,11 @@ def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
     Its reason is the same for every segment, so that the segments of a compacted partition merge into one range.
     """
     return Finding(Verdict.WARNING, start, stop, COMPACTED, segment_id, FindingKind.COMPACTED)
+
+
+def _thinned(start: int, stop: int, segment_id: Uuid) -> Finding:
+    """Like `_compacted`, for records that a rewrite has removed on purpose, whatever the topic's cleanup policy is."""
+    return Finding(Verdict.OK, start, stop, _THINNED, segment_id, FindingKind.COMPACTED)
 
 
 def _report_recorded_loss(spans: list[Span], segment_id: Uuid) -> list[Finding]:
@@ -298,5 +309,6 @@ def _add(result: list[RangeVerdict], new: RangeVerdict) -> None:
 def is_in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
     """Return whether the segment is in the sample of pass *turn*. 100 / *percent* passes cover all segments."""
     share = round(percent * 100)
-    position = int.from_bytes(segment_id.raw[:8], "big") % 10_000
+    random_bytes = segment_id.raw[-6:] if is_rewritten(segment_id) else segment_id.raw[:8]
+    position = int.from_bytes(random_bytes, "big") % 10_000
     return (position - turn * share) % 10_000 < share

@@ -103,11 +103,15 @@ class PackedSegments(PackedSequence[SegmentToVerify]):
         self.bases.extend(segment.base for segment in items)
 
     def count_from(self, offset: int) -> int:
-        return len(self) - bisect_left(self.bases, offset)
+        return len(self) - self._index_from(offset)
 
     def read_from(self, offset: int) -> Iterator[SegmentToVerify]:
-        """Yield the segments that start at or after *offset*."""
-        return self.read(bisect_left(self.bases, offset), len(self))
+        """Yield the segments that end after *offset*. A merge may have removed the boundary at which a run stopped."""
+        return self.read(self._index_from(offset), len(self))
+
+    def _index_from(self, offset: int) -> int:
+        at = bisect_left(self.bases, offset)
+        return at - 1 if at and self[at - 1].next_base > offset else at
 
     def find_covering(self, offset: int) -> RemoteSegment | None:
         at = bisect_right(self.bases, offset)

@@ -53,6 +53,7 @@ from tierd.reader.verify.wal_check import WalCheck, WalFindings, add_wal_ranges
 from tierd.reader.wal.plan import read_log_starts
 from tierd.reader.wal.view_scope import UNREADABLE_WAL
 from tierd.remote.format.notices import UnverifiedRange
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.format.topic_files import TopicFile
 from tierd.remote.object_keys import Keys
 from tierd.remote.stores.factory import Bucket, advise_on_empty_location
@@ -350,15 +351,13 @@ class Verifier:
         forced_turn: int | None = None,
     ) -> bool:
         """Queue a partition's steps. Return False if the budget ran out. *forced_turn* replaces the sample."""
-        key, listing, deep = progress.key, self._listing, self._checkpoint.deep
+        key, listing = progress.key, self._listing
         if listing.archive is not None and check.authoritative and not check.has_head:
             head_key = self._bucket.keys.head(key.topic, key.topic_id, key.partition)
             self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
         if check.head is not None and check.head.ended_at is not None:
             self._ended_topics.add(key.topic_id)
-        file = listing.files.get(key.topic_id)
-        evidence = LossEvidence.of(check.head, {} if file is None else file.config)
-        transactions = TransactionCheck.of(check, evidence) if deep else None
+        evidence, transactions = self._prepare_checks(key, check)
         self._listed += check.authoritative.count_from(progress.offset)
         is_sampled = self._choose_sample(check, forced_turn)
         is_complete = True
@@ -374,6 +373,11 @@ class Verifier:
                 break
         self._queue(group, _ReportStep(progress, check, is_complete))
         return is_complete
+
+    def _prepare_checks(self, key: PartitionKey, check: PartitionCheck) -> tuple[LossEvidence, TransactionCheck | None]:
+        file = self._listing.files.get(key.topic_id)
+        evidence = LossEvidence.of(check.head, {} if file is None else file.config)
+        return evidence, TransactionCheck.of(check, evidence) if self._checkpoint.deep else None
 
     def _check_partition(self, key: PartitionKey, *, again: bool = False) -> PartitionCheck:
         """Read and check the partition's metadata. Any thread may call this."""
@@ -471,7 +475,8 @@ class Verifier:
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
             recheck = self._check_partition(key, again=True)
             structure = confirmed_findings(check, recheck)
-            findings, check = list(_select_remaining(findings, recheck)), recheck
+            findings = [*_select_remaining(findings, recheck), *self._check_replacements(key, findings, recheck)]
+            check = recheck
         checked_ranges = check.spans if step.is_complete else intersect(check.spans, 0, progress.offset)
         return PartitionReport(
             topic=key.topic,
@@ -483,6 +488,22 @@ class Verifier:
             looked_into=progress.looked_into,
             ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.losses)),
         )
+
+    def _check_replacements(
+        self, key: PartitionKey, findings: Sequence[Finding], check: PartitionCheck
+    ) -> Iterator[Finding]:
+        """Check the rewritten segments of *check* that have replaced those with failures among the *findings*."""
+        failures = [item for item in findings if item.verdict is Verdict.FAILURE]
+        covering = ((item, check.authoritative.find_covering(item.start)) for item in failures)
+        bases = {
+            segment.base
+            for item, segment in covering
+            if segment is not None and is_rewritten(segment.segment_id) and segment.segment_id != item.segment_id
+        }
+        checks = self._prepare_checks(key, check) if bases else None
+        for segment in (next(check.authoritative.read_from(base)) for base in sorted(bases)):
+            if checks is not None and _has_objects(segment):
+                yield from self._compaction.excuse(segment, self._check_segment(segment, *checks))
 
     def _save_checkpoint(self) -> VerifyCheckpoint:
         cost = Cost(self._checkpoint.requests, self._checkpoint.bytes).plus(self._store.cost)

@@ -71,6 +71,7 @@ from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.head_pages import HeadEntry
 from tierd.remote.format.heads import Gap, Head, update_head
 from tierd.remote.format.notices import Displacement
+from tierd.remote.format.rewrites import create_rewritten_id, is_rewritten, is_thinned
 from tierd.remote.format.topic_files import cut_id, displaced_name, put_topic, read_topic
 from tierd.remote.format.views import ArchivedPartition, EpochStart
 from tierd.remote.object_keys import ObjectKind
@@ -227,7 +228,9 @@ def _truncate(uploader: SliceUploader, item: TruncatedLog, view: ArchivedPartiti
     for at, prefix in enumerate(prefixes):
         if max(prefix.base, view.log_start) < end < prefix.stop:
             with uploader.download(bucket, prefixes, at, view.epochs) as slicer:
-                entries.append(uploader.upload(slicer, prefix.base, end, item.topic, item.part))
+                entries.append(
+                    uploader.upload(slicer, prefix.base, end, item.topic, item.part, prefix.segment.segment_id)
+                )
     first_head = Head(
         topic=item.topic,
         topic_id=item.topic_id,
@@ -338,7 +341,9 @@ def _keep_tail(uploader: SliceUploader, source: Bucket, tail: Tail, kept: Displa
             continue
         try:
             with uploader.download(source, archived.prefixes, at, archived.epochs) as slicer:
-                entries.append(upload(slicer, max(prefix.base, tail.start), prefix.stop))
+                entries.append(
+                    upload(slicer, max(prefix.base, tail.start), prefix.stop, source_id=prefix.segment.segment_id)
+                )
         except (NotFound, CorruptFile) as error:
             if prefix.base < tail.start or isinstance(error, NewerFormat):
                 raise
@@ -423,8 +428,13 @@ class SliceUploader:
         finally:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def upload(self, slicer: SegmentSlicer, start: int, stop: int, topic: str, part: PartitionId) -> HeadEntry:
-        """Commit the offsets [start, stop) as a segment of *part*."""
+    def upload(
+        self, slicer: SegmentSlicer, start: int, stop: int, topic: str, part: PartitionId, source_id: Uuid | None = None
+    ) -> HeadEntry:
+        """Commit the offsets [start, stop) as a segment of *part*. *source_id* is that of an archived segment.
+
+        The slice of a rewritten segment is a later rewrite, so that it still explains the offsets without a record.
+        """
         piece = slicer.slice(start, stop)
         view = PartitionView(
             name=TopicPartition(topic, part.partition),
@@ -443,6 +453,12 @@ class SliceUploader:
             active_append_ms=None,
         )
         writer = WriterIdentity(epoch=self.fence.epoch, incarnation=self.fence.incarnation)
-        return to_head_entry(
-            SegmentUploader(self.resources, writer, view, piece, require_owned=self.require_owned).run()
-        )
+        create = partial(SegmentUploader, self.resources, writer, view, piece, require_owned=self.require_owned)
+        if source_id is None or not is_rewritten(source_id):
+            return to_head_entry(create().run())
+        now_ms = self.resources.clock.now_ms()
+        uploader = create(rewritten_id=create_rewritten_id([source_id], now_ms, is_thinned=is_thinned(source_id)))
+        uploader.stage()
+        uploader.write_manifest()
+        self.resources.catalog.commit_rewrite((), [uploader.row], due_ms=now_ms)
+        return to_head_entry(uploader.row)

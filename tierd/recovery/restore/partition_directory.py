@@ -36,6 +36,7 @@ from tierd.recovery.restore.lost_ranges import (
 )
 from tierd.recovery.restore.plan import PartitionRestorePlan
 from tierd.remote.format.heads import LossMap
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import batch_size_at, rebuild_batch
 from tierd.storage.format.batch_header import (
@@ -166,6 +167,8 @@ class PartitionDirectory:
 
     def lacks_segments(self) -> bool:
         """Return whether the finished directory lacks a planned segment, which an earlier run could not get."""
+        if any(is_outdated(self.final, prefix) for prefix in self.plan.prefixes):
+            return True
         sizes = _log_sizes(self.final)
         absent = [item.base for item in self.plan.prefixes if item.size_bytes and not sizes.get(item.base)]
         # Finishing the directory again removes the deleted segments that have left the bucket, so growth is no reason.
@@ -261,7 +264,7 @@ class PartitionDirectory:
             size_bytes=sum(sizes.values()),
             indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in prefixes if sizes[prefix.base]),
             lost=list_lost_ranges(self.plan, holes=holes, findings=missing, unknown=unknown, errors=self.failed),
-            warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
+            warnings=tuple(finding for finding in missing if finding.verdict is not Verdict.FAILURE),
             markers=markers,
             dropped=read_dropped(self.final, prefixes, producers, end - markers),
             largest_producer_id=max((entry.producer_id for entry in producers), default=None),
@@ -282,6 +285,18 @@ class PartitionDirectory:
                 base: _end(self.final, base) for base in sizes.keys() - present.keys() if base < end and sizes[base]
             }
         return uncovered(present.items(), self.plan.log_start, end)
+
+
+def is_outdated(folder: Path, prefix: SegmentPrefix) -> bool:
+    """Return whether an earlier run may have restored a segment that the rewritten one of *prefix* has replaced.
+
+    Both have the same file name, and compaction often gives them the same size.
+    """
+    if not is_rewritten(prefix.segment.segment_id) or not path_exists(path := folder / log_file(prefix.base)):
+        return False
+    with suppress(CorruptFile):  # an interrupted run may have replaced the indexes
+        return path.stat().st_size != prefix.size_bytes or _end(folder, prefix.base) != prefix.stop
+    return True
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:

@@ -4,7 +4,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import pairwise
+from itertools import islice, pairwise
 from operator import eq
 from typing import overload
 
@@ -16,11 +16,14 @@ from tierd.query.records.selection import Selection
 from tierd.reader.catalog.overlap_resolution import epochs_from_manifests
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment
+from tierd.reader.catalog.segment_loader import rows_from_head
 from tierd.reader.inventory.archive_contents import ArchiveContents
 from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.reader.inventory.partition_scanner import FOR_TABLES
 from tierd.reader.inventory.segment_list import BlockSummary, SegmentTable
 from tierd.reader.segments.prefix import SegmentPrefix, prefix_below, whole_segment
+from tierd.reader.segments.replacements import require_current
 from tierd.reader.verify.findings import LossEvidence
 from tierd.recovery.restore.journal import EndFindings, EndOffset, PlannedTopic, RestoreRequest
 from tierd.recovery.restore.topic_selection import LeftOut, TopicSelection, select_topics
@@ -488,6 +491,8 @@ def _partitions(
         part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
         view, table = found.view, tables[part]
         head = contents.inventory.heads.get(part)
+        if head is not None and contents.inventory.listed_from(part):
+            _require_no_rewrite(contents.inventory.bucket, head, uncovered(table.spans, view.log_start, view.log_end))
         # Without a readable checkpoint, a scan takes the epochs from the manifests of the segments that it has listed.
         lacks_older_epochs = contents.inventory.listed_from(part) and view.epochs == epochs_from_manifests(found.rows)
         log_start = min(view.log_start, max(starts.get(part, view.log_start), head.erased_to if head else 0))
@@ -509,6 +514,13 @@ def _partitions(
             has_vanished=part in contents.inventory.vanished,
             head_gaps=None if head is None else uncovered(head.spans, 0, head.end_offset),
         )
+
+
+def _require_no_rewrite(bucket: Bucket, head: HeadSummary, holes: Iterable[Span]) -> None:
+    """Raise SegmentReplaced if the first segment that a long listing has missed was rewritten after *head*."""
+    missed = tuple(islice((entry for hole in holes for entry in head.read_between(*hole)), 1))
+    for row in rows_from_head(bucket.keys, head.with_entries(missed), except_for=()):
+        require_current(bucket, row.remote)
 
 
 def _is_complete(row: CatalogSegment, evidence: LossEvidence) -> bool:

@@ -14,9 +14,15 @@ from tierd.config.input_files import stat_nearest
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.segment_download import fetch_segment, is_restored
 from tierd.reader.segments.log_stream import stoppable_group
+from tierd.reader.segments.replacements import require_current
 from tierd.reader.segments.segment_objects import NO_CACHE, SegmentCache
 from tierd.recovery.restore.journal import RestoreJournal
-from tierd.recovery.restore.partition_directory import PartitionDirectory, RestoredPartition, find_missing_offsets
+from tierd.recovery.restore.partition_directory import (
+    PartitionDirectory,
+    RestoredPartition,
+    find_missing_offsets,
+    is_outdated,
+)
 from tierd.recovery.restore.plan import PartitionRestorePlan, RestorePlan
 from tierd.remote.errors import NotFound
 from tierd.remote.format.heads import ALL_OFFSETS, HEAD, HeadFields
@@ -93,7 +99,7 @@ class Restorer:
         """Restore every partition of the plan.
 
         Raises StartRefused if the target has a directory of another topic with the same name. Raises KeyMissing,
-        RemoteUnavailable, DiskFull or OSError, after which another run can resume.
+        RemoteUnavailable, SegmentReplaced, DiskFull or OSError, after which another run can resume.
         """
         steps = ((job, at) for job in self._find_remaining_work() for at in job.steps)
         with use_priority(Priority.BULK), stoppable_group(self.bucket, self.threads) as (self.bucket, group):
@@ -154,6 +160,8 @@ class Restorer:
                 self._report_progress(folder.plan, -received_bytes)
                 fetch()
         except (NotFound, CorruptFile) as error:
+            for prefix in folder.plan.prefixes[max(at - 1, 0) : at + 1]:  # a cut needs the previous producer snapshot
+                require_current(self.bucket, prefix.segment)
             return str(error)
         self._report_progress(folder.plan, 0, done=1)
         return None
@@ -254,7 +262,7 @@ def _find_unrestored(plan: PartitionRestorePlan, path: Path) -> Iterator[tuple[i
     """Yield the segments that the directory *path* lacks, each with its index in `prefixes`."""
     is_started = path_exists(path)
     for at, prefix in enumerate(plan.prefixes):
-        if not (is_started and is_restored(path, prefix)):
+        if not (is_started and is_restored(path, prefix)) or is_outdated(path, prefix):
             yield at, prefix.segment
 
 

@@ -11,7 +11,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter
+from itertools import chain
+from operator import attrgetter, sub
 from typing import Any, NamedTuple
 
 from tierd.base.ids import ID_CHARS, Uuid
@@ -167,6 +168,8 @@ class ExtentBatchTable:
     """The offset after each batch."""
     stops: array[int]
     """The end position of each batch, relative to the start of the extent."""
+    empty: Sequence[int] = ()
+    """The ascending numbers of the batches that compaction has left without a record."""
 
     @property
     def first_offset(self) -> int:
@@ -182,7 +185,13 @@ class ExtentBatchTable:
 
     @property
     def memory_bytes(self) -> int:
-        return sys.getsizeof(self.bases) + sys.getsizeof(self.nexts) + sys.getsizeof(self.stops) + 128
+        return (
+            sys.getsizeof(self.bases)
+            + sys.getsizeof(self.nexts)
+            + sys.getsizeof(self.stops)
+            + 128
+            + 8 * len(self.empty)
+        )
 
     def __len__(self) -> int:
         return len(self.bases)
@@ -200,14 +209,23 @@ class ExtentBatchTable:
         number = bisect_right(self.nexts, offset)
         return number if number < len(self.nexts) else None
 
+    def skip_empty(self, number: int) -> int:
+        """Return the number of the first batch from *number* on that has records, or the number of batches."""
+        at = bisect_left(self.empty, number)
+        while at < len(self.empty) and self.empty[at] == number:
+            at, number = at + 1, number + 1
+        return number
+
     def select(self, number: int, max_bytes: int, stop: int, *, min_one_batch: bool) -> BatchRange | None:
         """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None. With
-        *min_one_batch*, the first batch is included regardless of its size."""
+        *min_one_batch*, the first batch is included regardless of its size. They end before the next empty batch."""
         position = self.position(number)
         end = bisect_right(self.stops, position + max_bytes)
         if min_one_batch:
             end = max(end, number + 1)
         end = min(end, bisect_left(self.bases, stop))
+        if (at := bisect_right(self.empty, number)) < len(self.empty):
+            end = min(end, self.empty[at])
         if end <= number:
             return None
         return BatchRange(position, self.stops[end - 1] - position, self.nexts[end - 1])
@@ -222,6 +240,7 @@ class ExtentBatchTableBuilder:
         self._floor = floor
         self._ceiling = ceiling
         self._bases, self._nexts, self._stops = array("q"), array("q"), array("q")
+        self._empty = array("q")
         self._stop = 0
         """The end position of the last complete batch."""
         self._stream = BatchStream(where, ceiling)
@@ -242,13 +261,16 @@ class ExtentBatchTableBuilder:
 
     def table(self) -> ExtentBatchTable | None:
         """Return the table of the complete batches so far. A partial last batch is for the caller to detect."""
-        return ExtentBatchTable(self._bases, self._nexts, self._stops) if self._bases else None
+        return ExtentBatchTable(self._bases, self._nexts, self._stops, self._empty) if self._bases else None
 
     def _add_complete_batches(self, piece: memoryview, at: int) -> int:
         """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end. Anything else,
         including errors, is left to the stream."""
         bases, nexts, stops = walk_bounds(piece[at:], self._stop, self._floor, self._ceiling)
         if bases:
+            if HEADER_BYTES in map(sub, stops, chain([self._stop], stops)):
+                sizes = enumerate(map(sub, stops, chain([self._stop], stops)), len(self._bases))
+                self._empty.extend(number for number, size_bytes in sizes if size_bytes == HEADER_BYTES)
             self._bases += bases
             self._nexts += nexts
             self._stops += stops
@@ -256,6 +278,8 @@ class ExtentBatchTableBuilder:
         return at
 
     def _add(self, header: BatchHeader) -> None:
+        if header.size_bytes == HEADER_BYTES and not header.is_legacy:
+            self._empty.append(len(self._bases))
         self._floor = header.next_offset
         self._stop += header.size_bytes
         self._bases.append(header.base_offset)

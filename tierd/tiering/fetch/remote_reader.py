@@ -2,9 +2,10 @@
 
 import asyncio
 import logging
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -21,6 +22,7 @@ from tierd.reader.catalog.segment_totals import HAS_RECORDS
 from tierd.reader.catalog.unloaded_pages import NotLoaded
 from tierd.reader.listing.page_loader import PageLoader
 from tierd.reader.segments.transactions import AbortSearch, is_markerless
+from tierd.remote.format.rewrites import read_generation
 from tierd.remote.format.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
 from tierd.remote.transfer.scheduler import TransferScheduler
@@ -105,6 +107,8 @@ class RemoteReader:
         """Loads the pages that a request needs. Set it if the catalog can have unloaded ones."""
         self.check_lookup: Callable[[PartitionId, int, Span], None] | None = None
         """Like `BucketInventory.check_lookup`. Set it if the catalog has no rows for lost segments."""
+        self.follow_rewrites: Callable[[PartitionId], Awaitable[None]] | None = None
+        """Like `BucketPoller.follow_rewrites`. Set it if another process can rewrite the catalog's segments."""
         self._clock = clock
         self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads, clock)
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files)
@@ -131,10 +135,19 @@ class RemoteReader:
         read = partial(
             self._read, part, offset, max_bytes=max_bytes, stop=stop, committed=committed, following=following
         )
-        return await self._with_pages(read)
+        return await self._run(part, read)
 
-    def _with_pages[T](self, work: Callable[[], Awaitable[T]], *, is_lookup: bool = False) -> Awaitable[T]:
-        return work() if self.pages is None else self.pages.retry_client_read(work, is_lookup=is_lookup)
+    async def _run[T](self, part: PartitionId, work: Callable[[], Awaitable[T]], *, is_lookup: bool = False) -> T:
+        """Repeat *work* until it has its pages, and if it has missed objects because their segment was replaced."""
+        while True:
+            version = self._aborted.get_version(part)
+            try:
+                return await (work() if self.pages is None else self.pages.retry_client_read(work, is_lookup=is_lookup))
+            except SegmentGone:
+                if self.follow_rewrites is not None and self._aborted.get_version(part) is version:
+                    await self.follow_rewrites(part)
+                if self._aborted.get_version(part) is version:
+                    raise
 
     async def _read(
         self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool
@@ -149,6 +162,10 @@ class RemoteReader:
             found = await self._find_and_read_ahead(part, offset, stop, stream)
             if found is None:
                 return EMPTY_SLICE
+            if self._is_replaced(found.segment):  # its records may be erased, or lack their transaction index entries
+                self.forget(found.segment.segment_id)
+                stream = None
+                continue
             response = self._gather(found, max_bytes, stop, self._options.spans)
             if response.spans:
                 break
@@ -170,6 +187,10 @@ class RemoteReader:
         records.following, records.on_release = tuple(others), lambda: self._release(responses)
         return records
 
+    def _is_replaced(self, segment: RemoteSegment) -> bool:
+        current = self._catalog.covering(segment.part, segment.base)
+        return current is not None and read_generation(current.segment_id) > read_generation(segment.segment_id)
+
     @property
     def arrivals(self) -> int:
         """A counter that grows while data arrives from the bucket, however slowly."""
@@ -177,7 +198,7 @@ class RemoteReader:
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
-        found = await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop), is_lookup=True)
+        found = await self._run(part, partial(self._times.first_at, part, timestamp_ms, start, stop), is_lookup=True)
         if self.check_lookup is not None:
             searched = start, stop if found is None else found.offset
             await asyncio.to_thread(self.check_lookup, part, timestamp_ms, searched)
@@ -185,7 +206,7 @@ class RemoteReader:
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the earliest record with the largest timestamp in [start, stop)."""
-        return await self._with_pages(partial(self._times.largest, part, start, stop), is_lookup=True)
+        return await self._run(part, partial(self._times.largest, part, start, stop), is_lookup=True)
 
     def forget(self, segment_id: Uuid) -> None:
         """Drop the cached data of a segment that is being deleted. Files in use stay readable."""
@@ -241,7 +262,29 @@ class RemoteReader:
             planning.cancel()
 
     async def _find(self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None) -> _ReadStart | None:
-        """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
+        """Find the first batch with last offset >= *offset* in a segment that starts before *stop*.
+
+        Empty batches are skipped, because they crash kafka-go. The last one before *stop* is returned only if no batch
+        with records precedes *stop*, so that a consumer gets there.
+        """
+        last_empty: _ReadStart | None = None
+        while (found := await self._find_batch(part, offset, stop, stream)) is not None:
+            table = found.table
+            number, end = table.skip_empty(found.number), bisect_left(table.bases, stop)
+            if number < end:
+                return replace(found, number=number)
+            if found.number < end:
+                last_empty = replace(found, number=end - 1)
+            if end < len(table) or table.next_offset >= stop:
+                break
+            offset = table.next_offset
+        if last_empty is not None and last_empty.slot.file is None:  # the rest of the search has evicted it
+            return await self._find_batch(part, last_empty.table.bases[last_empty.number], stop, None)
+        return last_empty
+
+    async def _find_batch(
+        self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None
+    ) -> _ReadStart | None:
         options = self._options
         want_bytes = options.first_bytes
         if stream is not None:
@@ -300,7 +343,7 @@ class RemoteReader:
         slot = self._slot_after(response)
         table = None if slot is None else self._pool.cached_table(slot)
         number = None if table is None else table.find(response.next_offset)
-        if slot is None or table is None or number is None:
+        if slot is None or table is None or number is None or (number := table.skip_empty(number)) == len(table):
             return None
         return _ReadStart(response.segment, slot, table, number)
 
@@ -352,13 +395,18 @@ class RemoteReader:
             response.length += batches.length
             response.position = slot.start + batches.position + batches.length
             response.next_offset = batches.next_offset
-            if response.position < slot.stop:
-                break
-            self._pool.mark_consumed(slot)
+            if response.position >= slot.stop:
+                self._pool.mark_consumed(slot)
             if len(response.spans) == max_spans:
                 break
-            slot, number = self._slot_after(response), 0
-            table = None if slot is None else self._pool.cached_table(slot)
+            if response.position < slot.stop:
+                following = bisect_left(table.bases, response.next_offset)
+                if (number := table.skip_empty(following)) == following:  # a limit has ended the batches
+                    break
+            else:
+                slot = self._slot_after(response)
+                table = None if slot is None else self._pool.cached_table(slot)
+                number = 0 if table is None else table.skip_empty(0)
         return response
 
     def _slot_after(self, response: _Response) -> Slot | None:
@@ -495,6 +543,9 @@ class AbortedTxnFinder:
     def invalidate(self, part: PartitionId) -> None:
         """Record that segments were added, changed or removed. Thread-safe."""
         self._versions[part] = object()
+
+    def get_version(self, part: PartitionId) -> object:
+        return self._versions.get(part)
 
     async def collect(self, first: RemoteSegment, start: int, stop: int) -> list[AbortedEntry]:
         """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*.

@@ -15,6 +15,7 @@ from tierd.base.ids import PartitionId
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.segments.log_stream import Batches
 from tierd.reader.segments.prefix import SegmentPrefix, producers_after
+from tierd.reader.segments.replacements import require_current
 from tierd.recovery.restore.cut.transaction_scan import (
     MAX_DELAY_MS,
     CutPointUnreadable,
@@ -28,6 +29,7 @@ from tierd.recovery.restore.plan import PartitionRestorePlan, PrefixList
 from tierd.recovery.restore.restorer import RestoreProgress
 from tierd.remote.errors import NotFound
 from tierd.remote.format.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.snapshot_file import ProducerEntry
@@ -156,7 +158,7 @@ class LogScanner:
             with self._reader.open(log.plan, index, transactions) as batches:
                 timeline = SegmentTimeline(segment, transactions, until_ms, previous_append_ms, window).run(batches)
         except (NotFound, CorruptFile) as error:
-            raise _explain_unreadable(log.plan, error) from error
+            raise _explain_unreadable(self._bucket, log.plan, index, error) from error
         log.end_points.setdefault(index, {}).update(timeline.end_points)  # no two threads scan the same segment at once
         return timeline
 
@@ -173,7 +175,7 @@ def read_producers_after(bucket: Bucket, plan: PartitionRestorePlan, index: int)
     try:
         return producers_after(bucket, plan.prefixes, index).entries()
     except (NotFound, CorruptFile) as error:
-        raise _explain_unreadable(plan, error) from error
+        raise _explain_unreadable(bucket, plan, index, error) from error
 
 
 def _largest_timestamp_ms(prefix: SegmentPrefix) -> int:
@@ -185,7 +187,10 @@ def _ends_after(prefix: SegmentPrefix, time_ms: int) -> bool:
     return min(prefix.segment.append_ms, _largest_timestamp_ms(prefix)) >= time_ms
 
 
-def _explain_unreadable(plan: PartitionRestorePlan, error: Exception) -> CutPointUnreadable:
+def _explain_unreadable(bucket: Bucket, plan: PartitionRestorePlan, index: int, error: Exception) -> CutPointUnreadable:
+    """Raises SegmentReplaced if the segment at *index*, or the previous one, was only rewritten."""
+    for prefix in plan.prefixes[max(index - 1, 0) : index + 1]:
+        require_current(bucket, prefix.segment)
     return CutPointUnreadable(
         f"cannot find a consistent end of {plan.name}: a segment is missing or corrupt: {error}; choose an earlier "
         "time with --until, select other topics, or use --no-consistent"
@@ -374,8 +379,13 @@ class ScannedLog:
     @property
     def has_long_transaction(self) -> bool:
         """Whether an unfinished transaction began over `MAX_DELAY_MS` before the time, by its segment's append time."""
-        first_segments = (self.prefixes[max(0, self.index_of(txn.first))].segment for txn in self.unfinished)
-        return any(segment.append_ms < self.until_ms - MAX_DELAY_MS for segment in first_segments)
+        return any(self._find_began_by_ms(txn) < self.until_ms - MAX_DELAY_MS for txn in self.unfinished)
+
+    def _find_began_by_ms(self, txn: Transaction) -> int:
+        """A merged segment has the append time of its last source, so the transaction's own time counts there."""
+        segment, began_ms = self.prefixes[max(0, self.index_of(txn.first))].segment, self.with_start(txn).began_ms
+        is_merged = began_ms is not None and is_rewritten(segment.segment_id)
+        return min(segment.append_ms, began_ms or 0) if is_merged else segment.append_ms
 
     @property
     def has_gap(self) -> bool:

@@ -30,6 +30,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.format.group_offsets import parse_kafka_groups
 from tierd.remote.format.kafka_snapshots import KafkaTopicFile, list_snapshots, read_snapshots
 from tierd.remote.format.node_reports import MAX_CLOCK_SKEW_MS, NodeReport
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.stores.factory import Bucket
 
@@ -167,6 +168,9 @@ def _may_predate(planned: TopicPlan, time_ms: int) -> bool:
         if has_had_deletion or has_had_election:
             return True
         if any(segment.append_ms < time_ms for segment in partition.segments):
+            return True
+        merged = (segment for segment in partition.segments if is_rewritten(segment.segment_id))
+        if any(0 < (segment.smallest_timestamp_ms or 0) < time_ms for segment in merged):  # it has one append time
             return True
     return False
 

@@ -21,6 +21,7 @@ from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.segments.append_time import latest_plausible_ms
 from tierd.reader.segments.log_stream import Batches, stoppable_group
 from tierd.reader.segments.prefix import SegmentPrefix
+from tierd.reader.segments.replacements import require_current
 from tierd.reader.segments.transactions import read_producers
 from tierd.recovery.restore.cut.transaction_scan import (
     MAX_DELAY_MS,
@@ -315,6 +316,8 @@ class UntilCutFinder:
                 transactions = TransactionScan(plan.source, dict(at_start.open))
                 state.scans[at] = TargetScan(transactions, state.bound, latest_ms).run(batches)
         except (NotFound, CorruptFile) as error:
+            for prefix in state.prefixes[max(at - 1, 0) : at + 1]:
+                require_current(self.bucket, prefix.segment)
             if required:
                 message = f"cannot find the restore point of {plan.name}: the segment is missing or corrupt: {error}"
                 raise CutPointUnreadable(f"{message}; restore the whole partition, or choose another point") from error
@@ -326,6 +329,7 @@ class UntilCutFinder:
             try:
                 state.snapshots[at] = read_producers(self.bucket, state.prefixes[at].segment)
             except (NotFound, CorruptFile) as error:
+                require_current(self.bucket, state.prefixes[at].segment)
                 log.warning("cannot read a segment's producer snapshot: %s", error)
                 state.snapshots[at] = []
         return state.snapshots[at]

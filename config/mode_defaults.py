@@ -252,9 +252,13 @@ _DAEMON_SETTINGS: Final = (
 WATCH_TOPIC_SETTINGS: Final = frozenset(
     {"cleanup.policy", "remote.log.copy.disable", "remote.storage.enable", "retention.bytes", "retention.ms"}
     | {"tierd.archive.max.age.ms", "tierd.copy.lag.ms", "tierd.delete.delay.ms"}
+    | {"tierd.archive.compact", "tierd.merge.enable"}
 )
 """The settings that apply to the archive in watch mode. Kafka's own settings govern the local log."""
-_READ_BY_UPLOADS: Final = frozenset({"index.interval.bytes", "max.compaction.lag.ms"})
+_READ_BY_UPLOADS: Final = frozenset({"index.interval.bytes"})
+_READ_BY_COMPACTION: Final = frozenset(
+    {"delete.retention.ms", "max.compaction.lag.ms", "min.cleanable.dirty.ratio", "min.compaction.lag.ms"}
+)
 _CHECKED_ON_PRODUCE: Final = ("max.message.bytes", "message.timestamp.*")
 _NEVER_READ: Final = frozenset(
     {"compression.type", "min.insync.replicas", "remote.log.delete.on.disable"}
@@ -282,6 +286,10 @@ def _explain_topic_setting(settings: Settings, table: str | None, name: str) -> 
     """Return why the mode ignores the setting *name* in `[topics]`, or as a default if *table* is None."""
     if name in _NEVER_READ:
         return "tierd only reports the value to clients"
+    if name == "tierd.archive.compact" and settings.mode == OWN:
+        return "cleanup.policy=compact covers both tiers"
+    if name == "tierd.merge.enable" and settings.remote.url is None:
+        return "there is no bucket"
     if settings.mode == OWN or (table is not None and is_internal(table)):  # every mode has its own internal topics
         return None
     if settings.is_archive:
@@ -289,13 +297,24 @@ def _explain_topic_setting(settings: Settings, table: str | None, name: str) -> 
     if settings.mode == MIRROR:
         is_ignored = name in MIRROR_FORCED or matches_any(name, _CHECKED_ON_PRODUCE)
         return "every fetched batch is archived unchanged" if is_ignored else None
+    return _explain_watched_setting(settings, table, name)
+
+
+def _explain_watched_setting(settings: Settings, table: str | None, name: str) -> str | None:
+    if name in _READ_BY_COMPACTION and _compacts_archive(settings):
+        return None
     if name not in WATCH_TOPIC_SETTINGS | _READ_BY_UPLOADS:
         return "Kafka's own topic settings govern its logs"
     if table is None and name in ADOPTED and name != "tierd.archive.max.age.ms":
         return 'a default never deletes archived records; to cover all topics, use [topics."*"] instead'
     if name == "tierd.delete.delay.ms":
-        return "expired objects stay for 1d, except those of topics that Kafka has deleted"
+        return "expired objects stay for 1d, except those of topics that Kafka has deleted; replaced ones at least 1d"
     return None
+
+
+def _compacts_archive(settings: Settings) -> bool:
+    layers = settings.topic_defaults
+    return any(layers.resolve(table).tierd_archive_compact for table in ("", *settings.topics))
 
 
 def _name_settings(paths: list[str], limit: int = 8) -> str:

@@ -665,6 +665,7 @@ class Settings(Section):
             set_overrides=self.set_overrides,
             topics=self.topics,
             mirrored=self.mode == MIRROR,
+            watched=self.mode == WATCH,
             has_own_wal=self.mode == OWN and None not in (self.remote.url, self.remote.wal_interval_ms),
             has_conditional_writes=not self.remote.s3.allow_unconditional_writes,
         )

@@ -169,7 +169,7 @@ RULES: tuple[TopicRule, ...] = (
         "tierd.archive.max.age.ms",
         _NO_LIMIT_MS,
         "Age at which the active segment rolls so that it can be uploaded; in watch mode, at which its stable part is "
-        "uploaded. Without a write-ahead log, it limits the data lost with the host.",
+        "uploaded. Without a write-ahead log, it limits the data lost with the host. The default in watch mode is 5m.",
     ),
     _rule(
         "tierd.copy.lag.ms",

@@ -52,6 +52,8 @@ _MIRROR_DEFAULTS: Mapping[str, str] = frozendict(
     }
 )
 """A mirror keeps only a short tail of each partition on its disk, and fetches it again after a power failure."""
+_WATCH_DEFAULTS: Mapping[str, str] = frozendict({"tierd.archive.max.age.ms": "300000"})
+"""Watch mode has no write-ahead log, so the archive age is what is lost with the cluster."""
 MIRROR_FORCED: Mapping[str, str] = frozendict({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
 _NO_OVERRIDES: Mapping[str, str] = frozendict()
@@ -106,6 +108,8 @@ class TopicDefaults:
     """The `[topics]` tables, by topic name or pattern."""
     mirrored: bool = False
     """Whether the topics are fetched from a Kafka cluster. They are then always uploaded and never compacted."""
+    watched: bool = False
+    """Whether the daemon is in watch mode."""
     has_own_wal: bool = False
     """Whether the daemon is in own mode and has a write-ahead log."""
     has_conditional_writes: bool = True
@@ -252,6 +256,7 @@ class TopicDefaults:
         layers: list[tuple[Source, Mapping[str, str]]] = [
             (Source.BUILT_IN, _INTERNAL if is_internal(topic) else _NO_OVERRIDES),
             (Source.BUILT_IN, _MIRROR_DEFAULTS if is_mirrored else _NO_OVERRIDES),
+            (Source.BUILT_IN, _WATCH_DEFAULTS if self.watched else _NO_OVERRIDES),
             # user defaults do not apply to internal topics
             (Source.ENVIRONMENT, _NO_OVERRIDES if is_internal(topic) else self.environment_defaults),
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),

@@ -255,6 +255,8 @@ class NodeReport:
     """None if the report is from a release that did not record them."""
     has_problem: bool = False
     """Whether `trouble` has more than notes."""
+    reads_rewrites: bool = False
+    """Whether the release understands rewritten segments. Watch mode writes none until every node does."""
 
 
 NODE = DocumentCodec(NodeReport)

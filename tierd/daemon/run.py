@@ -58,6 +58,8 @@ log = logging.getLogger(__name__)
 _STATUS_INTERVAL_S = 5.0
 _AFTER_RECOVERY = "later starts need no --recover or --lost; if tierd is a service, press Ctrl-C and start the service"
 _STDERR = 2
+_FINAL_UPLOAD_MS = 15_000
+"""With the rest of a shutdown, this fits into the 30 seconds that Kubernetes allows by default."""
 _SWITCH_INTERVAL_S = 0.0005
 """After each system call, the event loop may wait this long for a thread that encodes a checkpoint or a response."""
 
@@ -324,13 +326,15 @@ class _Daemon:
     async def _shut_down(
         self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: HttpServer | None
     ) -> None:
-        """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
+        """Stop the broker, then the tierer, then the control and HTTP servers. Only watch mode waits for the bucket."""
         if self._is_restarting:  # systemd would terminate a service that is stopping
             self._notifier.status("restarting")
             self._notifier.watchdog()
         else:
             self._notifier.stopping("stopping")
         log.info("stopping")
+        if tierer is not None and self._stop.is_set() and mode_of(self._settings).reads_broker_files:
+            await self._upload_before_stop(tierer)
         await self._stop_broker(broker)
         if tierer is not None:
             await tierer.close()
@@ -339,6 +343,19 @@ class _Daemon:
         await control.stop()
         if http is not None:
             await http.stop()
+
+    async def _upload_before_stop(self, tierer: TiererClient) -> None:
+        """Do what `tierd copy --wait --roll` does, until the time limit or a second signal."""
+        upload = asyncio.ensure_future(tierer.call_while_responsive(m.upload_before_stop(timeout_ms=_FINAL_UPLOAD_MS)))
+        forced = asyncio.ensure_future(self._force_stop.wait())
+        await asyncio.wait({upload, forced}, timeout=_FINAL_UPLOAD_MS / 1000 + 1, return_when=asyncio.FIRST_COMPLETED)
+        forced.cancel()
+        try:
+            why = "the upload was cut short" if upload.cancel() else upload.result()
+        except TierdError as error:
+            why = str(error)
+        if why is not None:
+            log.warning("the latest records may stay only in Kafka until the next start: %s", why)
 
     async def _stop_broker(self, broker: Broker) -> None:
         stopping = asyncio.ensure_future(broker.stop(quick=self._force_stop.is_set()))

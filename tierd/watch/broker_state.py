@@ -118,6 +118,7 @@ class BrokerState:
         return KafkaLog(
             directory=None if replica is None else replica.directory,
             may_be_compacted=found is None or found.may_be_compacted,
+            is_compacted=found is not None and found.compacted,
             delete_retention_ms=None if found is None else found.delete_retention_ms,
             find_earlier_retention_ms=partial(history.find_lowest_ms, part.topic_id),
         )

@@ -18,6 +18,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.inventory.bucket_inventory import BucketInventory
+from tierd.reader.inventory.recovery_point import RecoveryReader
 from tierd.remote.features.server import describe_backend
 from tierd.remote.format.kafka_snapshots import KafkaTopicSettings
 from tierd.remote.format.topic_files import TopicHistory
@@ -29,6 +30,7 @@ from tierd.tiering.context.bucket_probe import has_conditional_writes, report_ca
 from tierd.tiering.engine.base_tierer import BaseTierer, Job
 from tierd.tiering.interface.options import ExternalLocalTier, TiererOptions
 from tierd.tiering.key_rotation import warn_of_missing_kept_keys
+from tierd.tiering.rewrite.source_archive import explain_outdated_node, read_recovery_point_ms
 from tierd.tiering.snapshots.metadata_archiver import MetadataArchiver
 from tierd.tiering.snapshots.metadata_client import MetadataClient
 from tierd.tiering.snapshots.metadata_merge import ArchiveIds
@@ -139,6 +141,9 @@ class WatchTierer(BaseTierer):
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
+        self._recovery_reader = RecoveryReader(bucket, inventory.catalog, clock)
+        self.rewriter.find_recovery_point_ms = self._find_recovery_point_ms
+        self.rewriter.find_blocker = self._find_outdated_node
 
     def _build_reports(self) -> None:
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
@@ -192,6 +197,7 @@ class WatchTierer(BaseTierer):
             ArchiveScope(context, poller, pin_manager.pins),
             self._spawn,
             self.integrity.schedule_repairs,
+            self.rewriter.replacer.is_running,
         )
         unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
         gap_filler = GapFillScheduler(
@@ -238,7 +244,17 @@ class WatchTierer(BaseTierer):
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         repair = self._repair_topic_files, self.context.options.remote.refresh_interval_ms
         load = self.context.pages.tick, self.context.options.owner_interval_ms
-        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, load, *extra_jobs)
+        self.rewriter.start()
+        rewrites = self.rewriter.tick, self.context.options.cleaner.backoff_ms
+        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, load, rewrites, *extra_jobs)
+
+    async def _find_recovery_point_ms(self) -> int | None:
+        read = partial(read_recovery_point_ms, self._recovery_reader, list(self._inventory.topics.values()))
+        return await self.context.blocking(read)
+
+    async def _find_outdated_node(self) -> str | None:
+        context, brokers = self.context, self.pipeline.poller.cluster.live_brokers
+        return await context.blocking(partial(explain_outdated_node, context.bucket, brokers, context.now_ms()))
 
     def _change_client_properties(self, properties: Mapping[str, str]) -> None:
         self.pipeline.poller.cluster.change_properties(properties)

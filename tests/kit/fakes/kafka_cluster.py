@@ -16,6 +16,7 @@ class FakeClusterClient:
     end_offsets: dict[TopicPartition, EndOffsets] = field(default_factory=dict)
     in_sync: frozenset[int] = frozenset({1, 2})
     has_peers: bool = False
+    live_brokers: frozenset[int] = frozenset({1, 2})
     metadata_requests: int = 0
     responder: int | None = None
     queried: list[TopicPartition] = field(default_factory=list)

@@ -218,6 +218,11 @@ def plan_copy(*, roll: bool) -> CommandResult:
 
 
 @Procedure
+def upload_before_stop(*, timeout_ms: int) -> str | None:
+    """In watch mode, upload all stable records and the group offsets. Return why that has failed, or None."""
+
+
+@Procedure
 def list_keys() -> tuple[KeyUsage, ...]:
     """For `tierd keys list`: return the encryption keys and how much data each one encrypts."""
 

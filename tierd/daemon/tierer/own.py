@@ -76,7 +76,14 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
         )
     process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
-    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache, tierer.wal_eraser)
+    eraser = OwnEraser(
+        tierer.context,
+        tierer.publisher,
+        tierer.scheduler,
+        purge_cache,
+        tierer.wal_eraser,
+        tierer.rewriter.replacer.cancel,
+    )
     process.rpc.register(m.plan_erasure.handled_by(eraser.plan))
     register_erase_handlers(process, eraser)
 

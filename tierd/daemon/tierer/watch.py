@@ -120,6 +120,7 @@ class WatchModeHandlers:
             m.set_tailed_partitions.handled_by(self._tierer.set_tailed),
             m.copy.handled_with_call(self._copy),
             m.plan_copy.handled_by(self._plan_copy),
+            m.upload_before_stop.handled_by(self._upload_before_stop),
             m.vouch_for_pins.handled_by(lambda topic, *, dry: vouch_for_pins(self._pipeline, topic, is_dry_run=dry)),
             m.preview_retention.handled_by(self._preview_retention),
         )
@@ -206,6 +207,27 @@ class WatchModeHandlers:
         if result.outcome is CommandOutcome.DONE:
             await self._rescan_if_rearranged()
         return result
+
+    async def _upload_before_stop(self, *, timeout_ms: int) -> str | None:
+        """A known outage must not delay the stop."""
+        context = self._tierer.context
+        if not context.held:
+            return context.claim_status.why_not_owned
+        if context.paused is not None:
+            return str(context.paused)
+        if context.outages.is_active:
+            return "the bucket is unreachable"
+        if self._pipeline.poller.error is not None:
+            return self._pipeline.poller.error
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                copy = WatchCopy(self._tierer)
+                result = await copy.run(wait=True, roll=True, timeout_ms=timeout_ms, report=lambda _: None)
+        except TimeoutError:
+            return "the upload timed out"
+        except (TierdError, OSError) as error:
+            return str(error)
+        return None if result.outcome is CommandOutcome.DONE else result.detail or "see `tierd why`"
 
     def _add_health(self, health: m.Health) -> m.Health:
         pipeline = self._pipeline

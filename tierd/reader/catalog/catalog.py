@@ -559,6 +559,7 @@ class Catalog(SegmentQueries):
         """Lower the log start offset. Only an import does this, if its source has older records than the archive."""
         self._move_log_start(part, log_start, "log_start > ?")
         self.expiries.truncate(part, log_start)
+        self.update_rewrites(part, lambda state: state.repeat_from(log_start), is_urgent=False)
 
     def _move_log_start(self, part: PartitionId, log_start: int, condition: str) -> bool:
         where, values = f"{OF} AND {condition}", (*to_key(part), log_start)

@@ -15,6 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.config.state_files import PAUSED
 from tierd.config.topic_names import is_repartition_topic
+from tierd.config.topic_settings import DAY_MS
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.lost_segments import LostSegments
 from tierd.reader.catalog.overlap_resolution import list_run_starts
@@ -27,6 +28,7 @@ from tierd.reader.catalog.status_queries import (
     list_accepted_gaps,
     read_uploaded_partition,
 )
+from tierd.reader.catalog.superseded_deletes import schedule_superseded
 from tierd.reader.inventory.open_notices import load_pending_notices, save_pending_notices
 from tierd.reader.listing.folders import list_bases
 from tierd.reader.listing.page_loader import LOADS_AT_ONCE, PageLoader
@@ -124,7 +126,7 @@ class OwnedPages(PageLoader):
         # A later owner may have taken over unnoticed. Its segments are not this daemon's to delete.
         epoch = context.ownership.leader_epoch(part)
         superseded = [row for row in found.superseded if (row.owner_epoch or 0) <= epoch]
-        context.catalog.mark_delete_started(*superseded, due_ms=context.now_ms() + context.options.age_guard_ms)
+        context.schedule_superseded(superseded)
         self._results.append((part, found))
 
     def _read_claims(self) -> Sequence[OwnerClaim]:
@@ -472,6 +474,21 @@ class TiererContext:
 
     def now_ms(self) -> int:
         return server_time_ms(self.bucket.store, self.clock)
+
+    def find_replaced_delay_ms(self, part: PartitionId, topic: str) -> int:
+        """Return how long a segment stays after a rewrite has replaced it. The partition need not have a view yet."""
+        if (view := self.views.get(part)) is not None:
+            configured_ms = view.settings.tierd_delete_delay_ms
+        else:
+            known = self.catalog.topic(part.topic_id)
+            text = "" if known is None else known[0].config.get("tierd.delete.delay.ms", "")
+            configured_ms = int(text) if text.isdecimal() else self.options.topics.resolve(topic).tierd_delete_delay_ms
+        return configured_ms if self.owns_logs else max(configured_ms, DAY_MS)  # watch mode keeps everything that long
+
+    def schedule_superseded(self, rows: Sequence[CatalogSegment]) -> None:
+        """Schedule the deletion of the segments that a load has found superseded. Blocking."""
+        now_ms, guard_ms = self.now_ms(), self.options.age_guard_ms
+        schedule_superseded(self.catalog, rows, now_ms, guard_ms, self.find_replaced_delay_ms)
 
     def resolve_upload(self, row: CatalogSegment) -> CopyState:
         """Resolve a COPY_STARTED row whose upload has ended. Blocking. Raises RemoteUnavailable and ClaimLost."""

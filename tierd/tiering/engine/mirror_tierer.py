@@ -15,6 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.reader.catalog.remote_segment import TopicState
+from tierd.reader.inventory.recovery_point import RecoveryReader
 from tierd.reader.wal.mirror_section_reader import add_coverage, apply_wal_points
 from tierd.remote.format.claims import ARCHIVE
 from tierd.remote.format.commit_history import CommitCoverage
@@ -30,6 +31,7 @@ from tierd.tiering.engine.own_tierer import MirrorBackups, OwnTierer
 from tierd.tiering.fencing.claim_acquirer import store_source_files
 from tierd.tiering.interface.command_results import CommandOutcome, CommandResult
 from tierd.tiering.interface.options import MirrorOptions, OpenReport, OpenRequest, SourceState
+from tierd.tiering.rewrite.source_archive import read_recovery_point_ms
 from tierd.tiering.snapshots.commit_source import FetchedOffsetsTopic
 from tierd.tiering.snapshots.metadata_archiver import MetadataArchiver, list_missed_ends
 from tierd.tiering.snapshots.metadata_client import MetadataClient
@@ -71,6 +73,10 @@ class MirrorTierer(OwnTierer):
         return MirrorWal(self.context, self.reporter, self.kafka_metadata)
 
     @cached_property
+    def _recovery_reader(self) -> RecoveryReader:
+        return RecoveryReader(self.context.bucket, self.context.catalog, self.context.clock)
+
+    @cached_property
     def _histories(self) -> dict[str, Sequence[TopicHistory]]:
         """By name, the last local topic. It stays after the topic is retired, so that its id is still recognized."""
         return {}
@@ -89,6 +95,9 @@ class MirrorTierer(OwnTierer):
             self.wal.providers.append(self._wal_sections)
             self.wal_cleaner.section_holds.append(self._wal_sections.holds)
         return await super().open(request)
+
+    async def _find_recovery_point_ms(self) -> int | None:
+        return await self.context.blocking(partial(read_recovery_point_ms, self._recovery_reader, ()))
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         super().schedule((self.reporter.write_if_due, self.context.options.remote.head_interval_ms), *extra_jobs)
@@ -189,6 +198,8 @@ class MirrorTierer(OwnTierer):
             context.compacted_in_source = compacted
             for topic_id in changed:
                 await self.publisher.rewrite_topic(topic_id)
+            for part in [part for part in context.views if part.topic_id in changed]:
+                self.rewriter.on_uploaded(part)
             await asyncio.to_thread(context.catalog.put, _COMPACTED, json.dumps(sorted(map(str, compacted))))
         await self._record_missed(topics)
 

@@ -316,8 +316,7 @@ class OwnStartup:
     def _apply_reconciliation(self, found: Reconciliation) -> None:
         context = self.context
         if found.superseded:
-            due_ms = context.now_ms() + context.options.age_guard_ms
-            context.catalog.mark_delete_started(*found.superseded, due_ms=due_ms)
+            context.schedule_superseded(found.superseded)
         self._record_losses(found)
         self.wal_record.claims = context.pages.claims = found.claims
         self.wal_groups.load(found, context.claim.epoch)

@@ -206,7 +206,7 @@ class OwnTierer(BaseTierer):
         rewrites = self.rewriter.tick, options.cleaner.backoff_ms
         super().schedule((self.context.pages.tick, options.owner_interval_ms), rewrites, *wal_jobs, *extra_jobs)
 
-    async def _find_recovery_point_ms(self) -> int:
+    async def _find_recovery_point_ms(self) -> int | None:
         """Return when the oldest record was appended that neither a segment nor the write-ahead log has."""
         context, newest = self.context, self.wal_record.newest
         is_logging = self.wal is not None and (self.wal.last_failed_ms or 0) <= (newest.cut_ms or 0)
@@ -239,8 +239,7 @@ class OwnTierer(BaseTierer):
         """
         self.context.failures.add_source(self.backups.list_failures)
         self.rotation = self.wal_keys
-        if self.context.options.mirror is None:
-            self.rewriter.find_recovery_point_ms = self._find_recovery_point_ms
+        self.rewriter.find_recovery_point_ms = self._find_recovery_point_ms
         self.gaps.list_logged = self.wal_repair.list_logged
         self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         self._startup = OwnStartup(

@@ -59,6 +59,7 @@ class OwnEraser:
     scheduler: UploadScheduler
     purge_cache: Callable[[], Awaitable[None]]
     wal: WalEraser
+    cancel_rewrite: Callable[[PartitionId], Awaitable[None]] = lambda part: asyncio.sleep(0)
 
     async def plan(self, target: EraseTarget, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
         """Choose the offsets to erase in the target's topics. Nothing is changed.
@@ -158,6 +159,7 @@ class OwnEraser:
         context, progress = self.context, EraseProgress(erasure.partitions, report)
         for erased in erasure.partitions:
             await self.scheduler.wait_for_uploads_below(erased.part, erased.stop)
+            await self.cancel_rewrite(erased.part)
         objects = await context.blocking(partial(TopicObjects, context.bucket, erasure.topic))
         results: dict[PartitionId, EraseResult] = {}
 

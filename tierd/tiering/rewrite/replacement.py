@@ -60,7 +60,6 @@ from tierd.storage.format.indexes import AbortedEntry, encode_txn_index, parse_t
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.view import PartitionView
-from tierd.tiering.context.expiry_plan import delete_delay_ms
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.rewrite.plan import Group, Obstacle, SkippedRange, measure
 from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes
@@ -147,6 +146,9 @@ class SegmentReplacer:
         self._scratch = context.options.state_dir / REWRITES
         self._space = SizeGate(lambda: SCRATCH_BYTES, always=1)
         self._sessions = asyncio.Lock()
+        self._running: dict[PartitionId, asyncio.Event] = {}
+        """Each event is set when the partition's rewrite has ended."""
+        self._cancelled: set[PartitionId] = set()
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[None]:
@@ -157,6 +159,27 @@ class SegmentReplacer:
             finally:
                 await self.host.close()
                 self.remove_scratch_files()
+
+    @asynccontextmanager
+    async def working_on(self, part: PartitionId) -> AsyncIterator[None]:
+        """Within a session, make a rewrite of *part* visible to `is_running` and `cancel`."""
+        self._require_running(part)
+        self._running[part] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._cancelled.discard(part)
+            self._running.pop(part).set()
+
+    def is_running(self, part: PartitionId) -> bool:
+        """If so, the partition must not be loaded again: the rewrite would continue with the earlier rows."""
+        return part in self._running
+
+    async def cancel(self, part: PartitionId) -> None:
+        """End the partition's rewrite, and wait until it has no request in flight and no scratch file."""
+        if (ended := self._running.get(part)) is not None:
+            self._cancelled.add(part)
+            await ended.wait()
 
     def remove_scratch_files(self) -> None:
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -396,10 +419,11 @@ class SegmentReplacer:
     async def commit(self, old: Sequence[CatalogSegment], new: Sequence[CatalogSegment]) -> None:
         """Perform step 6. Raise UploadCancelled if one of the *old* segments is no longer in use."""
         context, part = self._context, old[0].remote.part
-        now_ms, delay_ms = context.now_ms(), delete_delay_ms(context.catalog.partition(part))
+        now_ms, delay_ms = context.now_ms(), context.find_replaced_delay_ms(part, old[0].remote.topic)
         swap = partial(context.catalog.commit_rewrite, old, new, due_ms=now_ms + delay_ms)
         if self._must_stop(part) or not await asyncio.to_thread(swap):
-            await asyncio.to_thread(context.catalog.discard_rewrite, new, due_ms=now_ms)
+            if context.ownership.owns(part):  # otherwise the next owner decides, and may have no other copy
+                await asyncio.to_thread(context.catalog.discard_rewrite, new, due_ms=now_ms)
             raise UploadCancelled(f"the segments of {context.views.name_of(part)} have changed during their rewrite")
         for row in old:
             context.drop_cached(row.remote.segment_id)
@@ -410,7 +434,8 @@ class SegmentReplacer:
 
     def _must_stop(self, part: PartitionId) -> bool:
         context = self._context
-        return context.stopping or not context.held or not context.ownership.owns(part) or part not in context.views
+        is_owned = context.held and context.ownership.owns(part) and part in context.views
+        return context.stopping or not is_owned or part in self._cancelled
 
     def _require_running(self, part: PartitionId) -> None:
         if self._must_stop(part):

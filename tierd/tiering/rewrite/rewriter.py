@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
 
+from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import merge_spans
@@ -38,6 +39,7 @@ from tierd.tiering.rewrite.plan import (
 )
 from tierd.tiering.rewrite.repair import repair_segment
 from tierd.tiering.rewrite.replacement import Download, RewriteTotals, SegmentReplacer
+from tierd.tiering.upload.segment_slice import KafkaLogView
 from tierd.tiering.upload.segment_uploader import UploadCancelled
 
 log = logging.getLogger(__name__)
@@ -55,6 +57,8 @@ _OWN_CUT_MARGIN_MS = 30_000
 _SOURCE_CUT_MARGIN_MS = 120_000
 """How far a consistent recovery may end before the recovery point (PROTOCOLS.md, "Restoring to a time")."""
 _PARTITIONS_PER_YIELD = 100
+_REUSE_MS = 60_000
+"""How long the result of a hook serves all partitions, because it may cost a request for each node."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -66,6 +70,20 @@ class RewriteResult:
     skipped: list[SkippedRange] = field(default_factory=list)
     waiting: str | None = None
     """Why the partition, or the end of its dirty segments, cannot be rewritten yet."""
+
+
+class _Recent[T]:
+    """The last result of a hook. Its calls must not overlap."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._last: tuple[int, T] | None = None
+
+    async def get(self, find: Callable[[], Awaitable[T]], *, is_forced: bool) -> T:
+        now_ms = self._clock.monotonic_ms()
+        if is_forced or self._last is None or now_ms - self._last[0] >= _REUSE_MS:
+            self._last = now_ms, await find()
+        return self._last[1]
 
 
 class Rewriter:
@@ -80,6 +98,8 @@ class Rewriter:
         self.last_results: dict[PartitionId, RewriteResult] = {}
         """The last result of each partition that has skipped or postponed something."""
         self._context = context
+        self._recovery_point_ms = _Recent[int | None](context.clock)
+        self._blocker = _Recent[str | None](context.clock)
         self._compaction_due_ms: dict[PartitionId, int] = {}  # monotonic, like the next
         self._merge_due_ms: dict[PartitionId, int] = {}
         self._failures: dict[PartitionId, int] = {}
@@ -107,14 +127,18 @@ class Rewriter:
         elif before is None or before.settings != view.settings:
             self._merge_due_ms[view.id] = self._context.clock.monotonic_ms() + _FIRST_MERGE_MS
             self._compaction_due_ms[view.id] = 0
-        elif self.compacts(view) and (before.cleaned_to, before.local_start) != (view.cleaned_to, view.local_start):
-            self._compaction_due_ms.setdefault(view.id, 0)
+        elif self.compacts(view):
+            is_cleaned = (before.cleaned_to, before.local_start) != (view.cleaned_to, view.local_start)
+            if is_cleaned or not self.compacts(before):
+                self._compaction_due_ms.setdefault(view.id, 0)
 
     def compacts(self, view: PartitionView) -> bool:
         """Return whether the partition's archive is compacted. That of a Kafka cluster is a backup by default."""
         context = self._context
         if not context.options.cleaner.enabled:
             return False
+        if isinstance(view, KafkaLogView):
+            return view.settings.tierd_archive_compact and view.kafka_log.is_compacted
         if context.options.has_source:
             return view.settings.tierd_archive_compact and view.id.topic_id in context.compacted_in_source
         return view.settings.compacted
@@ -144,6 +168,9 @@ class Rewriter:
             due_ms.setdefault(part, 0)
         except (TierdError, OSError) as error:
             if context.stopping or part not in context.views:
+                return
+            if not context.ownership.owns(part):  # it was fenced, which is routine in watch mode
+                due_ms.setdefault(part, 0)
                 return
             self._failures[part] = failures = self._failures.get(part, 0) + 1
             due_ms[part] = context.clock.monotonic_ms() + _RETRY.delay_ms(failures)
@@ -199,7 +226,7 @@ class Rewriter:
 
         async def run_in_session() -> RewriteResult:
             result = RewriteResult(name=view.name)
-            async with self.replacer.session():
+            async with self.replacer.session(), self.replacer.working_on(view.id):
                 await run(self._context.views.get(view.id, view), result)
             last = self.last_results.pop(view.id, None)
             if last is not None and not result.totals.segments_before:
@@ -257,7 +284,7 @@ class Rewriter:
         await self._add_mark(view)
         has_more = True
         while has_more and (stop := await self._plan_compaction(view, result, is_forced=is_forced)) is not None:
-            if (blocker := await self.find_blocker()) is not None:
+            if (blocker := await self._blocker.get(self.find_blocker, is_forced=is_forced)) is not None:
                 result.waiting = blocker
                 self._compact_later(view.id, _RECHECK_MS)
                 return
@@ -296,7 +323,7 @@ class Rewriter:
         if not dirty:
             return first_dirty if clean_bytes else None
 
-        point_ms = await self.find_recovery_point_ms()
+        point_ms = await self._recovery_point_ms.get(self.find_recovery_point_ms, is_forced=is_forced)
         margin_ms = 0 if is_forced else _SOURCE_CUT_MARGIN_MS if context.options.has_source else _OWN_CUT_MARGIN_MS
         lag_before_ms = now_ms - settings.min_compaction_lag_ms if settings.min_compaction_lag_ms else None
         before_ms = -1 if point_ms is None else point_ms - margin_ms
@@ -354,7 +381,7 @@ class Rewriter:
             start = rows[-1].remote.next_base if rows else start
             if has_more and groups and groups[-1][-1] is rows[-1]:
                 start = groups.pop()[0].remote.base  # the next rows may continue it
-            if groups and (blocker := await self.find_blocker()) is not None:
+            if groups and (blocker := await self._blocker.get(self.find_blocker, is_forced=is_forced)) is not None:
                 result.waiting = blocker
                 break
             if not await self._merge_groups(view, groups, result, is_forced=is_forced, report=report):

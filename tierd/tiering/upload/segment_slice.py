@@ -91,6 +91,8 @@ class KafkaLog:
     directory: Path | None = None
     """Kafka's own partition directory. tierd's hard links may be from different passes of the cleaner."""
     may_be_compacted: bool = False
+    is_compacted: bool = False
+    """Whether the cluster has stated that."""
     delete_retention_ms: int | None = None
     """The current value, or None if it is unknown."""
     find_earlier_retention_ms: Callable[[int], int | None] = field(default=lambda since_ms: None, compare=False)

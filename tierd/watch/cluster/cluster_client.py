@@ -129,6 +129,11 @@ class ClusterClient:
             }
 
     @property
+    def live_brokers(self) -> Collection[int]:
+        """The ids of the brokers in the last metadata."""
+        return self._addresses.keys()
+
+    @property
     def has_peers(self) -> bool:
         """Whether the last metadata lists more than one live broker."""
         return len(self._addresses) > 1

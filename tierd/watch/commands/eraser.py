@@ -212,6 +212,7 @@ class WatchEraser:
         await tierer.leadership.skip_erased(stops)
         for part, stop in stops.items():
             await tierer.scheduler.wait_for_uploads_below(part, stop)
+            await tierer.rewriter.replacer.cancel(part)
         await pipeline.gap_filler.wait_until_idle()
         await pipeline.update_pins(FULL_ROUND, stops)
         await asyncio.to_thread(self._remove_cuts, stops)

@@ -27,6 +27,7 @@ from tierd.remote.errors import ClaimLost, NotFound, ObjectArchived, TransferCor
 from tierd.remote.format.documents import retry_if_corrupt
 from tierd.remote.format.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
 from tierd.remote.format.notices import Displacement, Notice, create_notice, list_notices, read_notices
+from tierd.remote.format.rewrites import RewriteState, is_rewritten
 from tierd.remote.format.segment.manifest import replace_topic
 from tierd.remote.format.topic_files import TopicFile, displaced_id, displaced_name, put_topic, read_topic
 from tierd.remote.format.views import EpochStart
@@ -336,6 +337,8 @@ def _with_segments(head: Head, rows: Sequence[CatalogSegment]) -> Head:
         return head
     by_base = {entry.base: entry for entry in (*map(to_head_entry, rows), *head.entries)}
     entries = (entry for _, entry in sorted(by_base.items()) if entry.next_base > head.erased_end)
+    if any(is_rewritten(row.remote.segment_id) for row in rows):
+        head = replace(head, rewrites=RewriteState(has_rewritten=True))
     return replace(head, entries=tuple(entries), copied_to=max(head.copied_to or 0, rows[-1].remote.next_base))
 
 

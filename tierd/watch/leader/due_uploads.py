@@ -22,6 +22,7 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import NotFound
 from tierd.remote.format.heads import ALL_OFFSETS
+from tierd.remote.format.rewrites import is_thinned
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import PartitionView, SegmentView
@@ -423,7 +424,8 @@ class UploadViewBuilder:
         if (diverged := self.diverged) is not None:
             is_deleted = self.replica.bases[0] > diverged.segment.base
             is_pinned = segment_spanning(pinned.stable.closed, copied_to) is not None
-            if kafka_log.may_be_compacted or (is_deleted and not is_pinned):
+            may_differ = kafka_log.may_be_compacted or is_thinned(diverged.segment.segment_id)
+            if may_differ or (is_deleted and not is_pinned):
                 self._downloaded = await self.context.blocking(lambda: self._download_prefix(diverged), Priority.BULK)
             self.diverged, self.flush_to = None, max(self.flush_to, diverged.stop)  # these had been archived
         return None if self._downloaded is None else PinnedSegments(self.folder, (self._downloaded,))

@@ -18,6 +18,7 @@ from tierd.reader.catalog.partition_loader import PartitionLoader, list_needed, 
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CopyState
 from tierd.reader.catalog.segment_loader import ListedSegment, list_partition
+from tierd.reader.catalog.superseded_deletes import schedule_superseded
 from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.reader.segments.segment_objects import read_epoch_checkpoint
 from tierd.remote.errors import ClaimLost
@@ -77,6 +78,8 @@ class LeaderTakeover:
     catalog: Catalog
     now_ms: Callable[[], int]
     keep_ms: int
+    find_delay_ms: Callable[[PartitionId, str], int] = lambda part, topic: 0
+    """See `schedule_superseded`."""
     _unclaimed: SharedUnclaimedCheck = field(default_factory=SharedUnclaimedCheck)
 
     def find_vacant(self, topic: str, topic_id: Uuid, parts: Collection[PartitionId]) -> set[PartitionId]:
@@ -215,7 +218,8 @@ class LeaderTakeover:
         now_ms = self.now_ms()
         expired_to = 0 if head is None else head.stored_from
         dropped = (replace(row, released_ms=now_ms) if row.remote.next_base <= expired_to else row for row in divergent)
-        catalog.mark_delete_started(*found.superseded, *dropped, due_ms=now_ms + self.keep_ms)
+        schedule_superseded(catalog, found.superseded, now_ms, self.keep_ms, self.find_delay_ms)
+        catalog.mark_delete_started(*dropped, due_ms=now_ms + self.keep_ms)
         if diverges_at is None:
             return pending, None
         # Other records may replace the start of the split segment, so its copy must not hide them.

@@ -139,6 +139,7 @@ class LeadershipManager:
     """Starts a background task that ends with the tierer."""
     schedule_repairs: Callable[[PartitionId], None]
     """See `IntegrityChecker`."""
+    is_rewriting: Callable[[PartitionId], bool] = lambda part: False
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
     rearranged: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when a partition gets a gap or is truncated. Status and consumers learn of both from a scan of the bucket."""
@@ -356,7 +357,13 @@ class LeadershipManager:
             filter(self._can_acquire, filter(None, map(self.broker.replicas.get, parts))),
             key=lambda replica: replica.name,
         )
-        takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
+        takeover = LeaderTakeover(
+            context.bucket,
+            context.catalog,
+            context.now_ms,
+            context.options.age_guard_ms,
+            context.find_replaced_delay_ms,
+        )
         vacant = await self._find_vacant(takeover, due)
         points_ms = await self._read_recovery_points(due)
         paged_slots = asyncio.Semaphore(_MAX_PAGED_TAKEOVERS)
@@ -379,9 +386,9 @@ class LeadershipManager:
         return {}
 
     def _can_acquire(self, replica: Replica) -> bool:
-        """Return False while pins may be from a truncated log, or an earlier term's upload may still commit."""
+        """Return False while pins may be from a truncated log, or an earlier term's work may still commit."""
         part, ends = replica.id, self.ends.get(replica.id)
-        is_busy = self.scheduler.is_busy(part) or self.displaced.is_running(part)
+        is_busy = self.scheduler.is_busy(part) or self.displaced.is_running(part) or self.is_rewriting(part)
         is_ready = ends is not None and self.is_checked(part, ends) and not is_busy
         return is_ready and self.broker.leads(replica) and self.is_confirmed(replica)
 

@@ -16,6 +16,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.format.heads import ALL_OFFSETS, Head
 from tierd.remote.format.node_reports import read_nodes, read_recovery_points
 from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.rewrites import is_rewritten, is_thinned
 from tierd.remote.format.views import EpochStart
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format import file_names
@@ -137,11 +138,14 @@ class UploadChecks:
         """A truncation that reaches the first known leader epoch may have begun before it.
 
         So may one that is found at the end of a pin whose file Kafka no longer has. That pin may be of the old log.
+        And if the archive is compacted, the truncated records may have superseded earlier ones.
         """
         stop = displaced.start if diverged is None else diverged.stop
         pin_ends = () if pinned is None else [segment.next_base for segment in pinned.closed]
         follows_deleted_pin = stop <= self.replica.bases[0] and stop in pin_ends
         archived = [row.remote for row in (*displaced.preceding, *displaced.rows)]
+        if thinned := [item for item in archived if item.base < stop and is_thinned(item.segment_id)]:
+            await self._record_continuity(thinned[0].base, stop)
         if stop <= self.epochs[0].start or follows_deleted_pin:
             proven = [entry for entry in self.epochs if entry.start >= stop]
             await self._record(archived, proven, stop)
@@ -346,8 +350,8 @@ class CompactionCheck:
         return read_recovery_points(self.bucket.store, self.bucket.keys).get(self.part, 0)
 
     def _read_first_upload_ms(self, oldest: RemoteSegment | None) -> int:
-        """Kafka still had every archived value when the archive began."""
-        if oldest is not None:
+        """Kafka still had every archived value when the archive began. A rewritten segment cannot date that."""
+        if oldest is not None and not is_rewritten(oldest.segment_id):
             with suppress(NotFound):
                 return self.bucket.store.head(oldest.manifest_key).modified_ms
         return 0

@@ -18,6 +18,7 @@ from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.inventory.head_summary import HeadSummary
 from tierd.remote.format.head_pages import HeadEntry
 from tierd.remote.format.heads import ALL_OFFSETS, Gap, Head, HeadFields, with_erased_to
+from tierd.remote.format.rewrites import NO_REWRITES
 from tierd.remote.format.views import EpochStart
 from tierd.tiering.erase.plan import ErasedPartition
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
@@ -137,6 +138,7 @@ def describe_first_head(name: TopicPartition, part: PartitionId, node: int | Non
         updated_ms=0,
         log_start=start,
         begun_at=start,
+        rewrites=NO_REWRITES,
     )
 
 
@@ -150,7 +152,8 @@ def with_lower_log_start(head: Head, start: int) -> Head:
     """Lower the log start offset to *start*, unless remote retention has released that offset."""
     if not head.released_to <= start < head.log_start:
         return head
-    return replace(head, log_start=start, begun_at=start, copied_to=head.end_offset)
+    rewrites = head.rewrites and head.rewrites.repeat_from(start)
+    return replace(head, log_start=start, begun_at=start, copied_to=head.end_offset, rewrites=rewrites)
 
 
 def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:

@@ -26,6 +26,7 @@ from tierd.reader.segments.transactions import look_up_in, merge_entries
 from tierd.reader.verify.transaction_check import find_uncommitted
 from tierd.remote.format.head_pages import HeadEntry
 from tierd.remote.format.heads import Head, read_head, update_head
+from tierd.remote.format.rewrites import create_rewritten_id, is_rewritten, is_thinned
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.format.indexes import AbortedEntry, parse_txn_index
@@ -103,7 +104,16 @@ class TransactionRepair:
             window = UploadWindow(bucket.transfers, lambda: options.remote)
             resources = UploadResources(bucket, scratch, self.clock, options, window)
             writer = WriterIdentity(epoch=head.epoch, incarnation=None)
-            return to_head_entry(SegmentUploader(resources, writer, view, whole).run())
+            uploader = SegmentUploader(resources, writer, view, whole, rewritten_id=self._choose_id(segment.segment_id))
+            uploader.stage()
+            uploader.write_manifest()
+            return to_head_entry(uploader.row)
+
+    def _choose_id(self, old: Uuid) -> Uuid | None:
+        """Only a later generation replaces a rewritten segment if the head is lost."""
+        if not is_rewritten(old):
+            return None
+        return create_rewritten_id([old], self.clock.now_ms(), is_thinned=is_thinned(old))
 
     def _replace_in_head(self, old: RemoteSegment, new: HeadEntry, epoch: int) -> None:
         """The new incarnation makes the leader reload the partition."""

@@ -373,7 +373,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         _Entry("retention.ms", "365d", _RETENTION, (OWN,)),
         _Entry("local.retention.ms", "1h", "How long uploaded records also stay on the local disk.", (MIRROR,)),
         _Entry("retention.ms", "365d", _RETENTION, (MIRROR,)),
-        _Entry("tierd.archive.max.age.ms", "15m", "Upload records of this age from Kafka's active segments.", (WATCH,)),
+        _Entry("tierd.archive.max.age.ms", "1m", "Upload records of this age from Kafka's active segments.", (WATCH,)),
     ),
 }
 _HEADER = """\

@@ -23,8 +23,9 @@ from simulation.seed_pool import run_forked
 
 _MODULES = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
 _WITHOUT_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror", "mirror_apps", "mirror_mishaps")
-SCENARIOS = [*_MODULES, *(f"{name}-wal" for name in _WITHOUT_WAL)]
-"""A name that ends with "-wal" runs with the write-ahead log turned off."""
+_WITH_REWRITES = ("own", "own_mishaps", "mirror", "mirror_mishaps", "mirror_apps", "watch", "watch_apps")
+SCENARIOS = [*_MODULES, *(f"{name}-wal" for name in _WITHOUT_WAL), *(f"{name}+rewrites" for name in _WITH_REWRITES)]
+"""A name that ends with "-wal" runs with the write-ahead log turned off. For "+rewrites", see `rewriting.py`."""
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
@@ -50,7 +51,7 @@ def parse_arguments():
 
 
 def import_scenario(name):
-    return importlib.import_module(f"simulation.{name.removesuffix('-wal')}_scenario")
+    return importlib.import_module(f"simulation.{name.removesuffix('-wal').removesuffix('+rewrites')}_scenario")
 
 
 def list_cases():
@@ -90,7 +91,7 @@ def format_trace(root, *, is_full):
 
 
 def simulate(scenario, seed, arguments, root):
-    from simulation import safety_rules, thresholds
+    from simulation import rewriting, safety_rules, thresholds
     from simulation.wal.setup import disable_wal, vary_wal
 
     runtime.on_signal(signal.SIGALRM, fail_endless_seed)
@@ -104,7 +105,13 @@ def simulate(scenario, seed, arguments, root):
         disable_wal()
     elif scenario != "case" and not scenario.startswith("watch") and scenario != "mirror_routine":
         vary_wal(random.Random(f"wal {seed}"))
-    kernel.run(lambda: run(random.Random(seed), root))
+
+    def run_seed():
+        if scenario.endswith("+rewrites"):
+            rewriting.install(random.Random(f"rewrites {seed}"), scenario)
+        run(random.Random(seed), root)
+
+    kernel.run(run_seed)
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]
     return {
         "failure": kernel.failure,

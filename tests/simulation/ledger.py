@@ -112,7 +112,7 @@ class Ledger:
                 for offset, started_ms in self.deletions[entry.topic, entry.partition]
             )
             or self.has_expired(entry)
-            or self._may_be_compacted(entry)
+            or self.may_be_compacted(entry)
         )
 
     def had_transactions(self, topic):
@@ -123,7 +123,7 @@ class Ledger:
         aged_from_ms = min(entry.timestamp_ms, entry.appended_ms or entry.acknowledged_ms or entry.timestamp_ms)
         return retention_ms is not None and aged_from_ms + retention_ms < kernel.now_ms
 
-    def _may_be_compacted(self, entry):
+    def may_be_compacted(self, entry):
         """The final value of a key must stay. A write that was not acknowledged may be at any offset."""
         if entry.topic not in self.compacted:
             return False

@@ -375,7 +375,8 @@ def local_segment_ends_after_the_same_records_in_the_bucket(case):
     case.start(case.a, "--take-over")
     case.a.command("resume")
     case.finish(case.a)
-    bases = [key.split("/")[2][:20] for key in case.bucket.keys(".rsm-manifest")]
+    uploads = (key for key in case.bucket.keys(".rsm-manifest") if "-AAAgen" not in key)  # not their merge
+    bases = [key.split("/")[2][:20] for key in uploads]
     assert len(bases) == len(set(bases)) == 4
 
 

@@ -162,6 +162,11 @@ _LISTENER = "--listen", "127.0.0.1:19092"
 """The checks also read through a mirror or a watch mode node."""
 
 
+def list_nodes():
+    """Return the hosts that have started a daemon."""
+    return list(dict.fromkeys(_hosts.values()))
+
+
 def _add_unit(word):
     """The scenarios keep their limits as numbers. A user has to write a short one with its unit."""
     path, _, value = word.partition("=")
@@ -223,7 +228,7 @@ class Node:
         return [self.data, *self.further_data_dirs]
 
     @property
-    def _location(self):
+    def location(self):
         config = () if self.config_file is None else ("-c", self.config_file)
         return [*config, *(word for path in self.data_dirs for word in ("--data", path)), "--state", self.state]
 
@@ -244,7 +249,7 @@ class Node:
         self.crash()
         kernel.record(self.name, f"tierd serve {' '.join(map(str, flags))}")
         settings = [word for key, value in self.settings.items() for word in ("--set", f"{key}={value}")]
-        where = *self._location, "--remote", self.bucket.url
+        where = *self.location, "--remote", self.bucket.url
         if not self.keeps_runtime_files:
             shutil.rmtree(self.runtime, ignore_errors=True)
         self.runtime.mkdir(parents=True, exist_ok=True)
@@ -289,7 +294,7 @@ class Node:
 
     def command(self, *words, timeout_s=120):
         """Run a command with --json on this host. Return its exit code, and its document or None."""
-        where = self._location
+        where = self.location
         if not self.state.exists():
             return None, None
         process = command(f"{self.name}/{words[0]}", *words, *where, "--json", timeout_s=timeout_s, usage_errors=True)

@@ -10,6 +10,7 @@ from simulation.kernel import kernel
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.inventory import partition_scanner
 from tierd.tiering.context.tierer_context import OwnedPages
+from tierd.tiering.rewrite import plan, rewriter
 from tierd.tiering.wal import object_uploader
 
 _SMALL_VALUES = {
@@ -167,6 +168,18 @@ def lower_for_wal(rng):
     if rng.random() < 0.3:
         create = object_uploader.ObjectUpload
         object_uploader.ObjectUpload = lambda **options: create(**options | {"part_bytes": _SMALL_WAL_PART_BYTES})
+
+
+def lower_for_rewrites(rng):
+    """Let a day of merging take seconds."""
+    day_ms = rng.choice([8_000, 32_000])
+    for name, value in {"DAY_MS": day_ms, "_FIRST_MERGE_MS": 4_000, "_MERGE_SPREAD_MS": 4_000}.items():
+        setattr(rewriter, name, value)
+    plan.DAY_MS = day_ms
+    rewriter._MERGE_AGE_MS = rng.choice([2_000, 15_000])
+    rewriter._OWN_CUT_MARGIN_MS = rewriter._RECHECK_MS = rewriter._REUSE_MS = 3_000
+    plan.MAX_GROUP_SEGMENTS = rng.choice([2, 4, 1_000])
+    rewriter._MERGE_ROWS = 2 * plan.MAX_GROUP_SEGMENTS
 
 
 def lower_for_promotion():

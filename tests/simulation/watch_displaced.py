@@ -116,7 +116,9 @@ class DisplacedChecker:
         if value in self._erased or item.name in ledger.erasing or item.offset < ledger.deleted_below[item[1:3]]:
             return True
         entry = ledger.entries.get(value)
-        return ledger.has_retention(item.topic) if entry is None else ledger.has_expired(entry)
+        if entry is None:
+            return ledger.has_retention(item.topic)
+        return ledger.has_expired(entry) or ledger.may_be_compacted(entry)
 
 
 def _name_of(entry):

@@ -35,6 +35,9 @@ class ClusterLedger(Ledger, ABC):
     A topic of Kafka can have several histories in the archive, and a record has an entry in each.
     """
 
+    compacts_archive = False
+    """Whether the seed sets `tierd.archive.compact`."""
+
     def __init__(self, cluster, bucket):
         super().__init__()
         self.cluster, self._bucket = cluster, bucket
@@ -100,6 +103,20 @@ class ClusterLedger(Ledger, ABC):
         """Return the most bytes that the records of *batch* can take in tierd's log."""
         added_headers = max(len(batch.records) - 1, 0) if self.are_batches_split else 0
         return len(batch.raw) + _MAX_GROWTH_BYTES * topic.is_compacted + _BATCH_HEADER_BYTES * added_headers
+
+    def may_be_compacted(self, entry):
+        """A tombstone may go, because `SourceAudit` and guarantee 30 notice a value that returns."""
+        topic = self.sources.get(entry.topic)
+        if not (self.compacts_archive and topic is not None and topic.is_compacted):
+            return super().may_be_compacted(entry)
+        if (item := self.items.get(entry)) is None:
+            return True
+        if item.transaction is not None and item.transaction.is_committed is False:
+            return True
+        partition = topic.partitions[entry.partition]
+        same_key = (other for other in partition.written if other.record.key == entry.key and other.is_committed)
+        later = (other for other in same_key if other.record.offset > entry.offset)
+        return any(partition.is_current(other) or self._is_unverified(entry) for other in later)
 
     def is_removable(self, entry):
         return super().is_removable(entry) or entry.topic.partition(".")[0] in self.erasing

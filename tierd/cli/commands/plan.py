@@ -100,7 +100,7 @@ def plan(
         watch_nodes=watch_nodes,
         is_mirror=is_mirror,
         retention_check_ms=settings.retention_check_ms,
-        default_age_ms=settings.topic_defaults.resolve_watched("").tierd_archive_max_age_ms,
+        default_age_ms=replace(settings.topic_defaults, watched=watch).resolve_watched("").tierd_archive_max_age_ms,
     )
     document = forecast_costs(settings.prices, settings.remote, partitions, assumptions)
     if as_json:
@@ -135,7 +135,7 @@ def _tiered_partitions(settings: Settings, directories: Iterable[Path]) -> Itera
 
 def _watched_partitions(settings: Settings, directories: Iterable[Path]) -> Iterator[PartitionSizes]:
     """Yield the partitions that watch mode would archive."""
-    defaults = replace(settings.topic_defaults, tiering=True)
+    defaults = replace(settings.topic_defaults, tiering=True, watched=True)
     for path in directories:
         for name, local in scan_data_directory(path):
             limits = defaults.resolve_watched(name.topic)

@@ -85,11 +85,14 @@ def test_watch_mode_plan_derives_partial_uploads_from_active_segments(capsys, tm
         f'mode = "watch"\ndata = "{data}"\n[remote]\nurl = "file:{tmp_path}/bucket"\n'
         '[watch]\nbootstrap = "127.0.0.1:1"\ntopics.exclude = ["tmp"]\n'
     )
-    assert partial_uploads("-c", config) == {"busy": 715, "rare": 55, "idle": 0, "empty": 0}
-    assert partial_uploads("--data", data, "--watch")["busy"] == 715
+    assert partial_uploads("-c", config) == {"busy": 2995, "rare": 55, "idle": 0, "empty": 0}
+    assert partial_uploads("--data", data, "--watch")["busy"] == 2995
+    hourly = "--set", "tierd.archive.max.age.ms=1h"
+    assert partial_uploads("-c", config, *hourly)["busy"] == 715
     assert not any(partial_uploads("-c", config, "--set", "tierd.archive.max.age.ms=-1").values())
     assert not any(partial_uploads("--data", data).values())
-    assert "3 nodes in watch mode: 770 per month, 2,310 objects: 0.03" in tierd(capsys, "plan", "-c", config).out
+    printed = tierd(capsys, "plan", "-c", config, *hourly).out
+    assert "3 nodes in watch mode: 770 per month, 2,310 objects: 0.03" in printed
     assert tierd(capsys, "plan", "--data", data, "--nodes", "2").code == 2
 
 

@@ -120,6 +120,8 @@ class PartitionLoader:
     """Returns a segment's leader epoch checkpoint. Only a partition without a head or claim needs it."""
     is_read_only: bool = False
     """Whether the caller leaves a partition without a head or claim as it is."""
+    keeps_deletions: bool = False
+    """Whether the catalog's scheduled deletions are newer than the head, as in the second listing of a takeover."""
 
     def load(
         self,
@@ -143,7 +145,7 @@ class PartitionLoader:
         if head is not None:
             head = limit_to_own_run(head, runs)
         if not is_last_writer:
-            self._forget_abandoned(part, listed, head)
+            self._forget_abandoned(part, listed, None if self.keeps_deletions else head)
 
         skipped = _list_spans(unloaded) if faults is None else self._list_unchanged(part, faults)
         existing = _CatalogRows.read(self.catalog, part, uncovered(skipped, 0, ALL_OFFSETS))

@@ -184,7 +184,7 @@ class LeaderTakeover:
     ) -> tuple[DivergedSegment | None, DisplacedRecords | None] | None:
         """Return None if *head* omits pages, and the end of the archive does not show that the log continues it."""
         bucket, catalog = self.bucket, self.catalog
-        loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
+        loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint, keeps_deletions=True)
         reused_start = None if head is None else find_reused_start(head, epochs)
         lowered = head if head is None or reused_start is None else replace(head, log_start=reused_start)
         found = loader.load(part, listed, lowered, is_head_corrupt=is_head_corrupt)

@@ -6,6 +6,8 @@ import shutil
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -18,6 +20,8 @@ from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.rewriting import COMPACTED, PLAIN, run_with_log, to_state
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, reasons, replaced
 from tierd.base.ids import Uuid
+from tierd.checks.source import record_check
+from tierd.checks.source.record_check import ArchiveOnlyRecords, PartitionCheck
 from tierd.config.topic_settings import DAY_MS
 from tierd.query.key_indexer import index_topic
 from tierd.query.records.events import MissingRecords
@@ -36,9 +40,12 @@ from tierd.recovery.handover import plan_export
 from tierd.recovery.restore.journal import RestoreRequest
 from tierd.recovery.restore.plan import plan_topics
 from tierd.recovery.restore.topic_selection import select_topics
+from tierd.remote.crc import crc32c
+from tierd.remote.format.heads import update_head
 from tierd.remote.format.rewrites import create_rewritten_id
 from tierd.remote.stores.as_of.store import AsOfStore
 from tierd.storage.format.batch import ControlType, iter_batches, parse_control
+from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import iter_records
 from tierd.tiering.fetch.remote_reader import RemoteReader
 
@@ -309,6 +316,67 @@ def test_empty_batches_are_not_served_unless_nothing_follows(tmp_path):
                 found = await consume(log, reader, offset, max_bytes=10**6)
                 assert found == [row for row in expected if row[0] >= offset]
             assert await consume(log, reader, stop=empty[0].next_offset) == []
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_removed_records_are_no_loss_in_a_topic_that_was_never_compacted(tmp_path):
+    """As after the erasure of a key."""
+
+    async def scenario(log):
+        log.write_randomly(Random(3), 40)
+        await log.upload(evict=True)
+        await log.compact()
+        name = {"topic": get_topic(log), "topic_id": log.part.topic_id, "partition": 0}
+        update_head(log.store, log.bucket.keys, lambda head: replace(head, compacted_below=0), **name)
+        assert len(await check_new_readers(log, Random(3))) < len(log.committed)
+        assert list((tmp_path / "restored").glob("cleaner-offset-checkpoint"))
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_comparison_with_the_source_excuses_only_records_that_a_rewrite_may_have_removed(tmp_path):
+    async def scenario(log):
+        await write_segments(log)
+        await log.compact()
+        await write_segments(log)
+        name = log.log.view().name
+        with open_reader(log.bucket, tmp_path) as archive:
+            reader = archive.read(name.topic, Selection())
+            events = list(reader.events())
+        for thinned, expected in (([(0, 12)], []), ([], [0])):
+            check = PartitionCheck(
+                name=name,
+                log=reader.plans[0].log,
+                read_segments=tuple,
+                spans=[(0, 24)],
+                archive_only=ArchiveOnlyRecords(0),
+                whole_to=None,
+                read_released_to=lambda: 0,
+                thinned=thinned,
+            )
+            columns = RecordColumns(*map(list, zip(*log.committed, strict=True)), [()] * 24)
+            source = SimpleNamespace(read=lambda _, columns=columns: [columns])
+            with patch.object(record_check, "to_columns", lambda columns: columns):
+                record_check._compare_range(check, source, None, iter(events), lambda: None)
+            assert [finding.start for finding in check.findings] == expected
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_second_copy_that_keeps_every_generation_reads_like_the_original(tmp_path):
+    async def scenario(log):
+        random, kept = Random(4), {}
+        for _ in range(3):
+            log.write_randomly(random, 20)
+            await log.upload(evict=True)
+            await log.compact()
+            kept |= {key: log.store.get_with_info(key) for key in log.harness.objects() if "/tierd/" not in key}
+            await log.pass_time(2 * DAY_MS)
+        expected = log.read_committed()
+        for key, (info, raw) in kept.items():
+            log.store.put(key, raw, crc32c=crc32c(raw), metadata=info.metadata)
+        assert await check_new_readers(log, random) == expected
 
     run_with_log(tmp_path, COMPACTED, scenario)
 

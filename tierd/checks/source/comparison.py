@@ -8,7 +8,7 @@ from functools import partial
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import intersect
+from tierd.base.offset_ranges import intersect, merge_spans
 from tierd.checks.source.archive_snapshot import ArchiveSnapshot
 from tierd.checks.source.inputs import (
     ArchivedLog,
@@ -52,6 +52,7 @@ from tierd.remote.format.claims import read_archive
 from tierd.remote.format.commit_history import find_covered_ms
 from tierd.remote.format.heads import ALL_OFFSETS, read_head
 from tierd.remote.format.node_reports import NodeReport, find_max_group_lag_ms, find_max_record_lag_ms, is_stale
+from tierd.remote.format.rewrites import is_thinned
 from tierd.remote.format.views import ArchivedTopic
 
 _REPLACED = SourceFinding(State.UNKNOWN, Verdict.WARNING, "the source has deleted the topic during the comparison")
@@ -314,6 +315,11 @@ class _SourceCheck:
             archive_only=ArchiveOnlyRecords(compacted_below),
             whole_to=source.stop if is_whole else None,
             read_released_to=partial(self._read_released_to, archived, number),
+            thinned=merge_spans(
+                (row.remote.base, row.remote.next_base)
+                for _, row in table.select(lambda block: not block.has_all_records)
+                if is_thinned(row.remote.segment_id)
+            ),
         )
 
     def _read_released_to(self, topic: ArchivedTopic, number: int) -> int:

@@ -13,7 +13,7 @@ from confluent_kafka import KafkaError
 
 from tierd.base.clock import Clock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, intersect
+from tierd.base.offset_ranges import Span, covers, intersect
 from tierd.base.text import counted
 from tierd.checks.source.inputs import UNDECODABLE_HEADERS, SourceFinding, State
 from tierd.checks.source.source_cluster import RangeCursor, SourceRange, SourceReader, SourceUnreadable, to_columns
@@ -69,7 +69,7 @@ class RecordComparison:
     has_expired: Callable[[int], bool]
     """Whether the source's retention has passed the offset during the read."""
     archive_may_lack: Callable[[int], bool]
-    """Whether the offset is already reported as unreadable."""
+    """Whether the offset is already reported as unreadable, or a rewrite may have removed its record."""
     equal_records: int = 0
     partly_compared: SourceFinding | None = None
     shifted: SourceFinding | None = None
@@ -178,6 +178,8 @@ class PartitionCheck:
     """The source's high watermark, if every record up to it is compared."""
     read_released_to: Callable[[], int]
     """Returns the offset below which the archive has removed records by now."""
+    thinned: Sequence[Span] = ()
+    """The segments from which tierd has removed records that the source may still have."""
     findings: list[SourceFinding] = field(default_factory=list)
     equal_records: int = 0
     has_difference: bool = False
@@ -307,10 +309,14 @@ def _compare_range(
                 report_progress()
                 yield event.records
 
+    def may_lack(offset: int) -> bool:
+        is_thinned = covers(check.thinned, offset, offset + 1)
+        return is_thinned or any(item.start <= offset < (item.stop or 0) for item in reversed(unreadable))
+
     comparison = RecordComparison(
         check.archive_only,
         has_expired=lambda offset: offset < cursor.expired_to,
-        archive_may_lack=lambda offset: any(item.start <= offset < (item.stop or 0) for item in reversed(unreadable)),
+        archive_may_lack=may_lack,
     )
     try:
         difference = comparison.run(map(to_columns, source.read(cursor)), read_archive())

@@ -71,10 +71,10 @@ from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.head_pages import HeadEntry
 from tierd.remote.format.heads import Gap, Head, update_head
 from tierd.remote.format.notices import Displacement
-from tierd.remote.format.rewrites import create_rewritten_id, is_rewritten, is_thinned
+from tierd.remote.format.rewrites import create_rewritten_id, is_rewritten, is_thinned, read_generation
 from tierd.remote.format.topic_files import cut_id, displaced_name, put_topic, read_topic
 from tierd.remote.format.views import ArchivedPartition, EpochStart
-from tierd.remote.object_keys import ObjectKind
+from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, log_file, segment_file
 from tierd.storage.format.metadata_files import EpochEntry, encode_epochs
@@ -279,7 +279,15 @@ def _delete_kept_segments(bucket: Bucket, item: TruncatedLog, from_base: int) ->
     listed = list_partition(bucket, item.topic, PartitionId(item.topic_id, item.partition), from_base)
     kept_ids = set(item.kept_segments)
     kept = [found for found in listed if found.name.segment_id in kept_ids]
-    later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]
+    rewritten = [found.name for found in kept if found.name.base < item.end and is_rewritten(found.name.segment_id)]
+
+    def is_superseded(name: SegmentName) -> bool:
+        """The sources of a rewritten segment with the cut may await their delete. Its slice is a later generation."""
+        generation = read_generation(name.segment_id)
+        is_source = any(cut.base <= name.base and generation < read_generation(cut.segment_id) for cut in rewritten)
+        return name.segment_id not in kept_ids and (name.base >= item.end or is_source)
+
+    later = [found for found in listed if is_superseded(found.name)]
     objects = [entry for found in (*_select_duplicates(bucket, later, kept), *kept) for entry in found.objects.items()]
     manifests = [info.key for kind, info in objects if kind is ObjectKind.MANIFEST]
     others = [info.key for kind, info in objects if kind is not ObjectKind.MANIFEST]

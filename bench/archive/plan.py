@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from bench.archive import as_of_row, first_record_rows, record_rows, scale_rows, transfer_rows, watch_row
+from bench.archive import as_of_row, first_record_rows, record_rows, rewrite_rows, scale_rows, transfer_rows, watch_row
 from bench.archive.results import Result
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import Testbed
@@ -40,7 +40,11 @@ FIGURE_ROWS = {
     "as-of": Row(as_of_row.measure_as_of, ("1x1000x64KiB",), (Payload.SMALL_EVENTS,)),
     "replay-memory": Row(record_rows.measure_replay_memory, ("2x2x32MiB",), _EVENTS),
 }
-ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS, *FIGURE_ROWS)
+REWRITE_ROWS = {
+    "merge": Row(rewrite_rows.measure_merge, ("4x32x4MiB", "20x24x16KiB")),
+    "compact": Row(rewrite_rows.measure_compaction, ("4x4x32MiB",)),
+}
+ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS, *REWRITE_ROWS, *FIGURE_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +71,8 @@ def plan_jobs(
         if lifecycle:
             jobs.append(Job(lifecycle, scenario, partial(transfer_rows.measure_lifecycle, rows=lifecycle)))
         jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
+    for name, row in REWRITE_ROWS.items():
+        jobs += [Job([name], scenario, row.measure) for scenario in list_scenarios(row.shapes) if name in rows]
     for name, row in FIGURE_ROWS.items():
         if name in rows:
             scenarios = [

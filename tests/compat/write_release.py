@@ -20,6 +20,7 @@ from pathlib import Path
 
 from compat.installation import OBSERVERS, RELEASES, WRITTEN_AT, Installation, check_out, unpack
 from compat.writers import (
+    compacted_history,
     consistent,
     deleted_topics,
     displaced_pins,
@@ -73,6 +74,7 @@ SCENARIOS = {
     "keys-and-history": resumed_reads.write_keys_and_history,
     "unproven-end": unproven_end.write_unproven_end,
     "promotion": promotion.write_promotion,
+    "compacted-history": compacted_history.write_compacted_history,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

@@ -1,5 +1,6 @@
 """Merging and compaction in the bucket, as a reader that knows only the bucket sees them."""
 
+import asyncio
 import json
 import sqlite3
 from contextlib import closing, suppress
@@ -261,6 +262,26 @@ def test_lost_replacement_is_repaired(tmp_path, settings, copy):
         assert log.read_committed() == expected
 
     run_with_log(tmp_path, settings, scenario)
+
+
+def test_exclusive_session_waits_for_shared_ones_and_precedes_later_ones(tmp_path):
+    async def scenario(log):
+        events, release = [], asyncio.Event()
+
+        async def enter(name, *, is_shared):
+            async with log.tierer.rewriter.replacer.session(is_shared=is_shared):
+                events.append(f"+{name}")
+                await release.wait()
+                await asyncio.sleep(0)
+                events.append(f"-{name}")
+
+        tasks = [asyncio.ensure_future(enter(name, is_shared=name != "x")) for name in "abxc"]
+        await asyncio.sleep(0)
+        release.set()
+        await asyncio.gather(*tasks)
+        assert events == ["+a", "+b", "-a", "-b", "+x", "-x", "+c", "-c"]
+
+    run_with_log(tmp_path, PLAIN, scenario)
 
 
 def test_failed_repair_keeps_the_replaced_segments(tmp_path):

@@ -150,13 +150,17 @@ class CompactionPass:
         await host.begin_compaction(compaction)
         dirty = [row for row in rows if row.remote.next_base > first_dirty]
         groups = list(group_segments(dirty, replace(self.limits, window_ms=None, max_bytes=MAX_GROUP_BYTES)))
-        for group, follows_skipped in zip(groups, _list_skips(groups, dirty), strict=True):
-            async with self.replacer.download(group) as download:
-                mapped_to = await host.map_keys(download.describe(follows_skipped=follows_skipped))
-            self.report(measure(group))
-            if mapped_to < group[-1].remote.next_base:
-                return mapped_to
-        return max(first_dirty, rows[-1].remote.next_base)
+        skips, is_full = _list_skips(groups, dirty), False
+
+        async def map_group(number: int, download: Download) -> bool:
+            nonlocal mapped_to, is_full
+            mapped_to = await host.map_keys(download.describe(follows_skipped=skips[number]))
+            is_full = mapped_to < download.rows[-1].remote.next_base
+            self.report(measure(download.rows))
+            return not is_full
+
+        await self.replacer.visit_each(groups, map_group)
+        return mapped_to if is_full else max(first_dirty, rows[-1].remote.next_base)
 
     async def _rewrite(self, rows: Sequence[CatalogSegment], state: RewriteState) -> None:
         view = self.view

@@ -93,7 +93,7 @@ def _find_local(view: PartitionView, lost: CatalogSegment) -> Sequence[SegmentVi
 async def _copy_local(
     replacer: SegmentReplacer, view: PartitionView, local: Sequence[SegmentView], lost: CatalogSegment
 ) -> AsyncIterator[Download]:
-    async with replacer.reserve_directory(sum(segment.size_bytes for segment in local)) as directory:
+    async with replacer.reserve_directory(2 * sum(segment.size_bytes for segment in local)) as directory:
         yield await asyncio.to_thread(_join_local, view, local, lost, directory)
 
 

@@ -18,9 +18,10 @@ import logging
 import os
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -29,6 +30,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.config.bucket import COLD
 from tierd.config.state_files import REWRITES
+from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
 from tierd.reader.catalog.schema import CatalogSegment
 from tierd.reader.segments.log_stream import open_whole_log
@@ -63,7 +65,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.rewrite.plan import Group, Obstacle, SkippedRange, measure
 from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes
-from tierd.tiering.upload.log_object import SCRATCH_BYTES, SizeGate
+from tierd.tiering.upload.log_object import SizeGate
 from tierd.tiering.upload.publisher import MetadataPublisher
 from tierd.tiering.upload.runner import UploadRunner
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
@@ -72,6 +74,7 @@ log = logging.getLogger(__name__)
 
 GROUPS_AT_ONCE = 8
 _DOWNLOADS_PER_GROUP = 16
+_SCRATCH_BYTES = 512 * MIB
 
 
 @dataclass(slots=True)
@@ -144,21 +147,40 @@ class SegmentReplacer:
         self._runner = runner
         self._on_unreadable = on_unreadable
         self._scratch = context.options.state_dir / REWRITES
-        self._space = SizeGate(lambda: SCRATCH_BYTES, always=1)
-        self._sessions = asyncio.Lock()
+        self._space = SizeGate(lambda: _SCRATCH_BYTES, always=1)
+        self._entering = asyncio.Lock()
+        self._cleaning_up = asyncio.Lock()
+        self._sessions = 0
+        self._idle = asyncio.Event()
+        self._idle.set()
         self._running: dict[PartitionId, asyncio.Event] = {}
         """Each event is set when the partition's rewrite has ended."""
         self._cancelled: set[PartitionId] = set()
 
     @asynccontextmanager
-    async def session(self) -> AsyncIterator[None]:
-        """Exclude other rewrites, and leave no record on disk or in the cleaner afterwards."""
-        async with self._sessions:
+    async def session(self, *, is_shared: bool = False) -> AsyncIterator[None]:
+        """Exclude other sessions, unless they are all shared. The last to end leaves no record on disk or in memory."""
+        async with AsyncExitStack() as exclusion:
+            await exclusion.enter_async_context(self._entering)
+            if not is_shared:
+                await self._idle.wait()
+            async with self._cleaning_up:
+                self._sessions += 1
+                self._idle.clear()
             try:
+                if is_shared:
+                    await exclusion.aclose()
                 yield
             finally:
-                await self.host.close()
+                await self._end_session()
+
+    async def _end_session(self) -> None:
+        self._sessions -= 1
+        if not self._sessions:
+            async with self._cleaning_up:
+                self._idle.set()
                 self.remove_scratch_files()
+                await self.host.close()
 
     @asynccontextmanager
     async def working_on(self, part: PartitionId) -> AsyncIterator[None]:
@@ -227,28 +249,50 @@ class SegmentReplacer:
         *clean* is awaited for each group in turn, with its number. Meanwhile, others are downloaded and uploaded.
         *report* receives the size of each finished group.
         """
+        cleaned: dict[int, tuple[RewrittenGroup, Removal]] = {}
+
+        async def clean_in_turn(number: int, download: Download) -> bool:
+            cleaned[number] = await clean(number, download)
+            return True
+
+        async def upload(number: int, download: Download) -> None:
+            result, removal = cleaned.pop(number)
+            if result.is_changed or len(download.rows) > 1:
+                await self.replace(view, download, result, removal, totals)
+            report(measure(download.rows))
+
+        replaced_before = totals.segments_before
+        await self.visit_each(groups, clean_in_turn, upload)
+        if totals.segments_before > replaced_before:
+            await self.publish_head(view.id)
+
+    async def visit_each(
+        self,
+        groups: Sequence[Group],
+        in_turn: Callable[[int, Download], Awaitable[bool]],
+        afterwards: Callable[[int, Download], Awaitable[None]] | None = None,
+    ) -> None:
+        """Download the groups ahead, and await *in_turn* for each in order, until it returns False or a step fails."""
         loop = asyncio.get_running_loop()
         turns: list[asyncio.Future[bool]] = [loop.create_future() for _ in range(len(groups) + 1)]
         turns[0].set_result(True)
+        has_ended = False
 
-        async def rewrite(number: int) -> None:
+        async def visit(number: int) -> None:
+            nonlocal has_ended
             try:
                 async with self.download(groups[number]) as download:
-                    if not await turns[number]:
-                        return  # an earlier group has failed
-                    result, removal = await clean(number, download)
-                    turns[number + 1].set_result(True)
-                    if result.is_changed or len(download.rows) > 1:
-                        await self.replace(view, download, result, removal, totals)
-                report(measure(groups[number]))
+                    if await turns[number] and await in_turn(number, download):
+                        turns[number + 1].set_result(True)
+                        if afterwards is not None:
+                            await afterwards(number, download)
             finally:
                 if not turns[number + 1].done():
                     turns[number + 1].set_result(False)
+                    has_ended = True
 
-        replaced_before = totals.segments_before
-        await self._context.bucket.transfers.for_each(range(len(groups)), rewrite, GROUPS_AT_ONCE)
-        if totals.segments_before > replaced_before:
-            await self.publish_head(view.id)
+        numbers = takewhile(lambda _: not has_ended, range(len(groups)))
+        await self._context.bucket.transfers.for_each(numbers, visit, GROUPS_AT_ONCE)
 
     async def clean(
         self, view: PartitionView, download: Download, removal: Removal, *, follows_skipped: bool = False
@@ -277,17 +321,18 @@ class SegmentReplacer:
             if row is last:
                 last_indexes.append(files)
 
-        async with self.reserve_directory(measure(rows)) as directory:
+        largest_bytes = max(row.remote.size_bytes for row in rows)  # the cleaner deletes each source that it has copied
+        async with self.reserve_directory(measure(rows) + largest_bytes) as directory:
             with_objects = (row for row in rows if row.remote.size_bytes)
             await self._context.bucket.transfers.for_each(with_objects, fetch, _DOWNLOADS_PER_GROUP)
             aborted.sort(key=lambda entry: entry.marker_offset)
             yield Download(rows, directory, last_indexes[0], tuple(aborted))
 
     @asynccontextmanager
-    async def reserve_directory(self, source_bytes: int) -> AsyncIterator[Path]:
-        """Yield a scratch directory with space for the sources and for their replacement."""
-        async with self._space.admit(2 * source_bytes):
-            directory = self._create_directory(2 * source_bytes)
+    async def reserve_directory(self, size_bytes: int) -> AsyncIterator[Path]:
+        """Wait for scratch space, and yield a directory that is removed afterwards."""
+        async with self._space.admit(size_bytes):
+            directory = self._create_directory(size_bytes)
             try:
                 yield directory
             finally:

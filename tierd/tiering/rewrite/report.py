@@ -4,6 +4,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import takewhile
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
@@ -20,7 +22,7 @@ from tierd.tiering.interface.command_results import (
 )
 from tierd.tiering.rewrite.plan import Obstacle, SkippedRange, measure, plan_merges
 from tierd.tiering.rewrite.replacement import RewriteTotals
-from tierd.tiering.rewrite.rewriter import Rewriter, RewriteResult
+from tierd.tiering.rewrite.rewriter import PARTITIONS_AT_ONCE, Rewriter, RewriteResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,38 +46,41 @@ class RewriteReports:
         tiered = (view for view in context.views.values() if view.settings.remote_storage_enable)
         views = sorted((view for view in tiered if topic in (None, view.name.topic)), key=lambda view: view.name)
         sizes = {view.id: context.catalog.remote_partition(view.id).size_bytes for view in views}
-        results, first_error = list[RewriteResult](), None
-        total_bytes, done_bytes = sum(sizes.values()), 0
-        for number, view in enumerate(views):
-            worked_bytes = 0
+        done_bytes, total_bytes = Counter[PartitionId](), sum(sizes.values())
+        results: list[RewriteResult] = []
+        errors: list[TierdError | OSError] = []
 
-            def on_work(
-                size_bytes: int, number: int = number, start: int = done_bytes, view: PartitionView = view
-            ) -> None:
-                nonlocal worked_bytes
-                worked_bytes += size_bytes // (2 if self.rewriter.compacts(view) else 1)  # compaction has two passes
-                report(CommandProgress(number, len(views), start + min(worked_bytes, sizes[view.id]), total_bytes))
+        def on_work(view: PartitionView, size_bytes: int) -> None:
+            passes = 2 if self.rewriter.compacts(view) else 1
+            done_bytes[view.id] = min(done_bytes[view.id] + size_bytes // passes, sizes[view.id])
+            report(CommandProgress(len(results), len(views), done_bytes.total(), total_bytes))
 
-            on_work(0)
+        async def run(view: PartitionView) -> None:
+            is_named = topic is not None
             try:
                 if dry:
-                    result = await self._plan(view, includes_earlier=topic is not None)
+                    result = await self._plan(view, includes_earlier=is_named)
                 else:
-                    result = await self.rewriter.run_now(view.id, includes_earlier=topic is not None, report=on_work)
+                    result = await self.rewriter.run_now(
+                        view.id, includes_earlier=is_named, report=partial(on_work, view)
+                    )
             except (TierdError, OSError) as error:
-                result, first_error = RewriteResult(name=view.name, waiting=str(error)), first_error or error
-            done_bytes += sizes[view.id]
-            earlier = () if dry and topic is not None else self._list_earlier(view)
-            result = replace(result, skipped=join_skipped([*earlier, *result.skipped]))
-            if result.totals.segments_before or result.skipped or result.waiting:
-                results.append(result)
-            if first_error is not None and (context.outages.is_active or not context.held):
-                break
-        if first_error is not None:
-            return CompactResult(outcome=outcome_of(first_error), detail=str(first_error), partitions=tuple(results))
-        is_waiting = any(result.waiting for result in results)
+                result = RewriteResult(name=view.name, waiting=str(error))
+                errors.append(error)
+            earlier = () if dry and is_named else self._list_earlier(view)
+            results.append(replace(result, skipped=join_skipped([*earlier, *result.skipped])))
+            if sizes[view.id]:
+                on_work(view, 2 * sizes[view.id])
+
+        remaining = takewhile(lambda _: not errors or (context.held and not context.outages.is_active), views)
+        await context.bucket.transfers.for_each(remaining, run, PARTITIONS_AT_ONCE)
+        with_work = (result for result in results if result.totals.segments_before or result.skipped or result.waiting)
+        partitions = tuple(sorted(with_work, key=lambda result: result.name))
+        if errors:
+            return CompactResult(outcome=outcome_of(errors[0]), detail=str(errors[0]), partitions=partitions)
+        is_waiting = any(result.waiting for result in partitions)
         return CompactResult(
-            outcome=CommandOutcome.PINNED if is_waiting else CommandOutcome.DONE, partitions=tuple(results)
+            outcome=CommandOutcome.PINNED if is_waiting else CommandOutcome.DONE, partitions=partitions
         )
 
     async def _plan(self, view: PartitionView, *, includes_earlier: bool) -> RewriteResult:

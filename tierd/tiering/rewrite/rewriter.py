@@ -1,6 +1,7 @@
-"""Decides when each partition's archived segments are merged and compacted, and does so one partition at a time.
+"""Decides when each partition's archived segments are merged and compacted.
 
-Only the partitions that have changed, or that wait for a point in time, are examined. Event loop thread only.
+Only the partitions that have changed, or that wait for a point in time, are examined. Several are merged at once, but
+one is compacted at a time, because the offset map takes much memory. Event loop thread only.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
+from weakref import WeakValueDictionary
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -46,6 +48,8 @@ log = logging.getLogger(__name__)
 
 _RETRY = Backoff(60_000, 6 * HOUR_MS)
 _RECHECK_MS = 60_000
+_STALLED_MS = 10 * 60_000
+"""The delay after a pass that an open transaction has held back."""
 _FIRST_MERGE_MS = 10 * 60_000
 """The delay after a start, which leaves the bucket to the uploads and the consumers."""
 _MERGE_AGE_MS = HOUR_MS
@@ -56,7 +60,7 @@ _MERGE_ROWS = 2 * MAX_GROUP_SEGMENTS
 _OWN_CUT_MARGIN_MS = 30_000
 _SOURCE_CUT_MARGIN_MS = 120_000
 """How far a consistent recovery may end before the recovery point (PROTOCOLS.md, "Restoring to a time")."""
-_PARTITIONS_PER_YIELD = 100
+PARTITIONS_AT_ONCE = 8
 _REUSE_MS = 60_000
 """How long the result of a hook serves all partitions, because it may cost a request for each node."""
 
@@ -73,17 +77,19 @@ class RewriteResult:
 
 
 class _Recent[T]:
-    """The last result of a hook. Its calls must not overlap."""
+    """The last result of a hook, whose calls do not overlap."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last: tuple[int, T] | None = None
+        self._lock = asyncio.Lock()
 
     async def get(self, find: Callable[[], Awaitable[T]], *, is_forced: bool) -> T:
         now_ms = self._clock.monotonic_ms()
-        if is_forced or self._last is None or now_ms - self._last[0] >= _REUSE_MS:
-            self._last = now_ms, await find()
-        return self._last[1]
+        async with self._lock:
+            if is_forced or self._last is None or now_ms - self._last[0] >= _REUSE_MS:
+                self._last = now_ms, await find()
+            return self._last[1]
 
 
 class Rewriter:
@@ -103,6 +109,8 @@ class Rewriter:
         self._compaction_due_ms: dict[PartitionId, int] = {}  # monotonic, like the next
         self._merge_due_ms: dict[PartitionId, int] = {}
         self._failures: dict[PartitionId, int] = {}
+        self._locks: WeakValueDictionary[PartitionId, asyncio.Lock] = WeakValueDictionary()
+        self._compacting = asyncio.Lock()
         self._tasks: set[asyncio.Task[RewriteResult]] = set()
 
     def start(self) -> None:
@@ -126,7 +134,8 @@ class Rewriter:
             self._context.failures.succeeded(Operation.MAINTENANCE, before.id)
         elif before is None or before.settings != view.settings:
             self._merge_due_ms[view.id] = self._context.clock.monotonic_ms() + _FIRST_MERGE_MS
-            self._compaction_due_ms[view.id] = 0
+            if view.settings.compacted or view.settings.tierd_archive_compact:
+                self._compaction_due_ms[view.id] = 0
         elif self.compacts(view):
             is_cleaned = (before.cleaned_to, before.local_start) != (view.cleaned_to, view.local_start)
             if is_cleaned or not self.compacts(before):
@@ -147,21 +156,19 @@ class Rewriter:
         """Compact and merge the partitions that are due."""
         now_ms = self._context.clock.monotonic_ms()
         for due_ms, run in ((self._compaction_due_ms, self._compact), (self._merge_due_ms, self._merge)):
-            for number, part in enumerate([part for part, at_ms in due_ms.items() if at_ms <= now_ms], 1):
-                view = self._context.views.get(part)
-                if view is not None and self.find_wait(view) is None:
-                    del due_ms[part]
-                    await self._attempt(view, run, due_ms)
-                if number % _PARTITIONS_PER_YIELD == 0:
-                    await asyncio.sleep(0)
+            due = [part for part, at_ms in due_ms.items() if at_ms <= now_ms]
+            await self._context.bucket.transfers.for_each(due, partial(self._attempt, run, due_ms), PARTITIONS_AT_ONCE)
 
     async def _attempt(
         self,
-        view: PartitionView,
         run: Callable[[PartitionView, RewriteResult], Awaitable[None]],
         due_ms: dict[PartitionId, int],
+        part: PartitionId,
     ) -> None:
-        context, part = self._context, view.id
+        context, view = self._context, self._context.views.get(part)
+        if view is None or self.find_wait(view) is not None:
+            return
+        due_ms.pop(part, None)
         try:
             await self._run_shielded(view, run)
         except NotLoaded, UploadCancelled:
@@ -226,7 +233,8 @@ class Rewriter:
 
         async def run_in_session() -> RewriteResult:
             result = RewriteResult(name=view.name)
-            async with self.replacer.session(), self.replacer.working_on(view.id):
+            lock = self._locks.setdefault(view.id, asyncio.Lock())
+            async with lock, self.replacer.session(is_shared=True), self.replacer.working_on(view.id):
                 await run(self._context.views.get(view.id, view), result)
             last = self.last_results.pop(view.id, None)
             if last is not None and not result.totals.segments_before:
@@ -295,17 +303,20 @@ class Rewriter:
                 view=view,
                 limits=self.read_limits(view),
                 stop=stop,
+                is_forced=is_forced,
                 totals=result.totals,
                 report=report,
             )
-            has_more = await run.run()
+            async with self._compacting:
+                has_more = await run.run()
             result.skipped = run.skipped
             await self._add_mark(view := self._context.views.get(view.id, view))
             if has_more and not is_forced:
                 self._compaction_due_ms[view.id] = 0  # other partitions go first
                 return
-            if run.skipped and self._context.catalog.read_rewrites(view.id).cleaned_to == cleaned_to:
-                self._compaction_due_ms[view.id] = self._context.clock.monotonic_ms() + DAY_MS
+            if not is_forced and self._context.catalog.read_rewrites(view.id).cleaned_to == cleaned_to:
+                delay_ms = DAY_MS if run.skipped else _STALLED_MS
+                self._compaction_due_ms[view.id] = self._context.clock.monotonic_ms() + delay_ms
 
     async def _plan_compaction(self, view: PartitionView, result: RewriteResult, *, is_forced: bool) -> int | None:
         """Return the offset up to which to compact now, or None. If it is too early, examine the partition again."""

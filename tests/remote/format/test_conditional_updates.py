@@ -127,8 +127,8 @@ def test_endless_contention_raises_claim_lost(store: MemoryStore) -> None:
 def test_newer_version_is_rejected_and_unknown_fields_are_ignored(store: MemoryStore) -> None:
     raw = HEAD.encode(head())
     assert raw.startswith(b'{"version":1,')
-    with pytest.raises(NewerFormat, match="format version 2"):
-        HEAD.parse(raw.replace(b'"version":1', b'"version":2'), "x")
+    with pytest.raises(NewerFormat, match="format version 3"):
+        HEAD.parse(raw.replace(b'"version":1', b'"version":3'), "x")
     assert HEAD.parse(raw.replace(b'"version":1', b'"version":1,"later":[]'), "x") == head()
     for size in range(len(raw)):
         with pytest.raises(CorruptFile):

@@ -14,10 +14,12 @@ from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.rewriting import COMPACTED, PLAIN, run_with_log, to_state
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.reader.catalog.catalog import Catalog
 from tierd.remote.crc import crc32c
 from tierd.storage.compaction import batch_cleaner
 from tierd.storage.compaction.archive_cleaner import RewriteMismatch
 from tierd.tiering.rewrite.plan import Obstacle
+from tierd.tiering.startup.catalog_rebuild import rebuild_catalog
 
 
 class InterceptedStore(MemoryStore):
@@ -282,6 +284,39 @@ def test_exclusive_session_waits_for_shared_ones_and_precedes_later_ones(tmp_pat
         assert events == ["+a", "+b", "-a", "-b", "+x", "-x", "+c", "-c"]
 
     run_with_log(tmp_path, PLAIN, scenario)
+
+
+def test_reset_of_a_local_log_quarantines_no_superseded_record(tmp_path):
+    async def scenario(log):
+        for value in (b"1", b"2"):
+            log.put((b"a", value))
+            await log.upload()
+        await log.compact()
+        compared = await log.tierer.compare_segments(log.harness.local.views[log.part])
+        assert [segment.lacking_bytes for segment in compared] == [None] * 3
+
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
+def test_rebuild_before_the_head_is_written_keeps_the_old_run(tmp_path):
+    async def scenario(log):
+        await write_updates(log)
+        old = log.list_segments()
+
+        def refuse_last_head(key):
+            if key == log.head_key and any("AAAgen" in name for name in log.harness.objects()):
+                raise RemoteUnavailable("the host is gone")
+
+        log.store.before_put = refuse_last_head
+        with pytest.raises(RemoteUnavailable):
+            await log.compact()
+        await log.harness.close()
+        rebuilt = tmp_path / "rebuilt.sqlite"
+        rebuild_catalog(log.bucket, log.clock, old=tmp_path / "state" / "catalog.sqlite", new=rebuilt, archive_id=None)
+        with closing(Catalog.open(rebuilt)) as catalog:
+            assert catalog.ids_in(log.part, 0, 8) == {segment.segment_id for segment in old}
+
+    run_with_log(tmp_path, PLAIN, scenario, store=InterceptedStore)
 
 
 def test_failed_repair_keeps_the_replaced_segments(tmp_path):

@@ -101,10 +101,10 @@ def test_full_load_proceeds_without_a_corrupt_head(tmp_path: Path, remembered: b
 
 def test_head_in_a_newer_format_prevents_startup(tmp_path: Path) -> None:
     async def work(harness: TiererHarness, view: PartitionView) -> None:
-        with pytest.raises(StartRefused, match="format version 2"):
+        with pytest.raises(StartRefused, match="format version 3"):
             await harness.open(run_identity())
 
-    _restart_with_corrupt_head(tmp_path, work, raw=b'{"version":2}')
+    _restart_with_corrupt_head(tmp_path, work, raw=b'{"version":3}')
 
 
 def test_corrupt_head_is_quarantined_once_and_rewritten(tmp_path: Path) -> None:

@@ -5,6 +5,8 @@ only on positive evidence from a *confirmed* remote segment (`retention/evictor.
 
 - The remote segment has the offsets, size and largest timestamp of the local one, and ends before any divergence. This
   is true of what the host has uploaded itself, so that most of a log needs no download.
+- Either copy has been compacted, and the remote segments have all its offsets without a loss, before any divergence.
+  The records that only one copy has are then superseded.
 - Otherwise it is downloaded, and must contain the same bytes. This applies to the last segments, which another host
   has recovered from the write-ahead log with other boundaries.
 
@@ -18,10 +20,12 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from tierd.base.errors import CorruptFile
+from tierd.base.offset_ranges import covers, intersect, subtract
 from tierd.config.topic_settings import MIB
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.segments.segment_objects import SegmentObjects
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
+from tierd.remote.format.rewrites import is_thinned
 from tierd.remote.store import ByteRange
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
@@ -42,11 +46,20 @@ async def compare_segments(
     """Compare each local segment with the *confirmed* ones, which are in offset order. Raises RemoteUnavailable."""
     shared_end = find_diverged(context.catalog, [view]).get(view.id, view.log_end)
     copies = {_describe(remote) for remote in confirmed if remote.next_base <= shared_end}
+    catalog = context.catalog
+    shared = [(remote.base, remote.next_base) for remote in confirmed if remote.next_base <= shared_end]
+    whole = subtract(shared, [*catalog.never_uploaded.spans(view.id), *catalog.gaps.spans(view.id)])
+    thinned = [(remote.base, remote.next_base) for remote in confirmed if is_thinned(remote.segment_id)]
+
+    def is_compacted_copy(segment: SegmentView) -> bool:
+        span = segment.base, segment.next_base
+        return (segment.base < (view.cleaned_to or 0) or bool(intersect(thinned, *span))) and covers(whole, *span)
+
     remote_batches = _RemoteBatches(context.bucket, confirmed)
     compared = []
     unmatched = []
     for segment in view.closed:
-        if _describe(segment) in copies:
+        if _describe(segment) in copies or is_compacted_copy(segment):
             compared.append(ComparedSegment(segment.base, segment.size_bytes))
         else:
             unmatched.append((segment.base, segment.size_bytes))

@@ -52,6 +52,8 @@ class CompactionPass:
     view: PartitionView
     limits: GroupLimits
     stop: int
+    is_forced: bool
+    """Whether it also runs without new keys, to remove tombstones and markers."""
     totals: RewriteTotals
     report: Callable[[int], None]
     """Receives the size of the segments that either pass has finished."""
@@ -69,7 +71,7 @@ class CompactionPass:
         readable, aborted = await self._select_decided(rows)
         fixed = {item.start for item in self.skipped}
         rewritable = [row for row in readable if row.remote.base not in fixed]
-        if not measure(rewritable):
+        if not measure(rewritable) or not (self.is_forced or readable[-1].remote.next_base > state.cleaned_to):
             return False
 
         # Each segment below `complete_end` is rewritten, so the pass can complete the keys up to there.

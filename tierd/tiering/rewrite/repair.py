@@ -16,7 +16,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import covers, intersect
 from tierd.reader.catalog.overlap_resolution import OverlapCriteria, select_segments
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
-from tierd.remote.errors import NotFound
+from tierd.remote.errors import KeyMissing, NotFound
 from tierd.remote.format.rewrites import is_thinned, read_generation
 from tierd.remote.format.segment.manifest import IndexFiles
 from tierd.storage.format.file_names import log_file
@@ -53,7 +53,7 @@ async def repair_segment(
                     context.catalog.update_rewrites, view.id, lambda state: state.repeat_from(lost.remote.base)
                 )
                 await replacer.replace(view, download, result, None, RewriteTotals(), replaced=[lost])
-        except (CorruptFile, NotFound, FileNotFoundError) as error:
+        except (CorruptFile, KeyMissing, NotFound, FileNotFoundError) as error:
             log.warning("cannot repair a segment from this copy: %s", error, extra={"partition": str(view.name)})
         else:
             await replacer.publish_head(view.id)

@@ -196,7 +196,11 @@ def _carry_over(old: Catalog, new: Catalog) -> None:
         if loaded is None or loaded.state is not CopyState.COPY_FINISHED:
             new.mark_copy_started(segment)
     for segment in old.in_state(CopyState.DELETE_STARTED):
-        new.mark_delete_started(segment, due_ms=segment.due_ms)
+        remote = segment.remote
+        loaded = new.segment(remote.part, remote.base, remote.segment_id)
+        is_in_use = loaded is not None and loaded.state is CopyState.COPY_FINISHED and segment.released_ms is None
+        if not (is_in_use and old.read_rewrites(remote.part).has_rewritten):  # the head decides about a rewrite
+            new.mark_delete_started(segment, due_ms=segment.due_ms)
 
 
 def _carry_over_partition(old: Catalog, new: Catalog, row: CatalogPartition) -> None:

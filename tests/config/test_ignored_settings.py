@@ -40,6 +40,9 @@ def warnings(*words, **more):
         ("defaults.retention.bytes=1GiB", "watch archive"),
         ("defaults.tierd.archive.max.age.ms=1m", "archive"),
         ("defaults.tierd.delete.delay.ms=7d", "watch archive"),
+        ("defaults.tierd.merge.enable=false", "archive"),
+        ('topics."t".tierd.archive.compact=true', "own archive"),
+        ("defaults.min.cleanable.dirty.ratio=0.1", "watch archive"),
         ("defaults.min.insync.replicas=2", "own watch archive"),
         ('topics."*".retention.ms=1d', "archive"),
         ('topics."t".local.retention.ms=1d', "watch archive"),
@@ -50,6 +53,19 @@ def warnings(*words, **more):
 def test_only_the_modes_that_ignore_a_setting_warn(mode, assignment, ignored_by):
     expected = [f"{assignment.partition('=')[0]} is ignored in {mode} mode"] * (mode in ignored_by)
     assert [line.partition(":")[0] for line in warnings(mode, assignment)] == expected
+
+
+def test_watch_mode_reads_the_compaction_settings_if_it_compacts_an_archive():
+    assert not warnings("watch", 'topics."t".tierd.archive.compact=true', "defaults.min.cleanable.dirty.ratio=0.1")
+
+
+@pytest.mark.parametrize(
+    ("mode", "sets", "age_ms"),
+    [("own", (), 3_600_000), ("watch", (), 300_000), ("watch", ("tierd.archive.max.age.ms=1h",), 3_600_000)],
+)
+def test_default_archive_age_is_shorter_in_watch_mode(mode, sets, age_ms):
+    defaults = load_for_serving(options(mode, *sets)).require_settings().topic_defaults
+    assert defaults.resolve_watched("t").tierd_archive_max_age_ms == age_ms
 
 
 def test_default_retention_from_any_source_points_to_the_pattern(tmp_path):

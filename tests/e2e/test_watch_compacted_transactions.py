@@ -59,7 +59,7 @@ def test_aborted_record_stays_hidden(tmp_path, minio_bucket, capsys, monkeypatch
             try:
                 watcher.start().run_command("copy", "--wait", *options)
             finally:
-                watcher.stop()
+                watcher.kill()  # a clean stop would upload the active segment
 
         write(plain, b"balance", b"100")
         transactional.begin_transaction()

@@ -88,6 +88,10 @@ class Bucket:
     def keys(self, suffix=""):
         return [info.key for info in self.store.list("") if info.key.endswith(suffix)]
 
+    def list_uploaded(self):
+        """Return the keys of the manifests, except those of merged and compacted segments."""
+        return [key for key in self.keys(".rsm-manifest") if "-AAAgen" not in key]
+
     def read_log(self, key):
         return decompress_log(self.store.get(key))
 

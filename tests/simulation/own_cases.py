@@ -375,8 +375,7 @@ def local_segment_ends_after_the_same_records_in_the_bucket(case):
     case.start(case.a, "--take-over")
     case.a.command("resume")
     case.finish(case.a)
-    uploads = (key for key in case.bucket.keys(".rsm-manifest") if "-AAAgen" not in key)  # not their merge
-    bases = [key.split("/")[2][:20] for key in uploads]
+    bases = [key.split("/")[2][:20] for key in case.bucket.list_uploaded()]
     assert len(bases) == len(set(bases)) == 4
 
 

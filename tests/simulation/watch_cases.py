@@ -375,7 +375,7 @@ def leader_comes_back_empty(rng, root):
     kernel.sleep(30)
     case.produce(1)
     case.finish()
-    assert len(case.bucket.keys(".rsm-manifest")) == 3, "two displaced segments and a new one"
+    assert len(case.bucket.list_uploaded()) == 3, "two displaced segments and a new one"
 
 
 def imported_records_are_discarded_by_an_election(rng, root):
@@ -393,7 +393,7 @@ def election_reuses_erased_offsets(rng, root):
     case.cluster.lose_disk(case.old.broker)
     case.produce(4)
     case.finish()
-    assert len(case.bucket.keys(".rsm-manifest")) == 4
+    assert len(case.bucket.list_uploaded()) == 4
 
 
 def replica_is_lost_during_a_bucket_outage(rng, root):

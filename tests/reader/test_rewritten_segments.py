@@ -36,12 +36,13 @@ from tierd.reader.segments.replacements import SegmentReplaced
 from tierd.reader.verify.checkpoint import Budget
 from tierd.reader.verify.findings import Verdict, is_in_sample
 from tierd.reader.versions.damage_search import find_damage
+from tierd.reader.wal.view import _extend_head
 from tierd.recovery.handover import plan_export
 from tierd.recovery.restore.journal import RestoreRequest
 from tierd.recovery.restore.plan import plan_topics
 from tierd.recovery.restore.topic_selection import select_topics
 from tierd.remote.crc import crc32c
-from tierd.remote.format.heads import update_head
+from tierd.remote.format.heads import load_head, update_head
 from tierd.remote.format.rewrites import create_rewritten_id
 from tierd.remote.stores.as_of.store import AsOfStore
 from tierd.storage.format.batch import ControlType, iter_batches, parse_control
@@ -292,6 +293,18 @@ def test_scan_between_the_deletes_of_a_replaced_run_finds_no_gap(tmp_path):
         log.store.before = switch_at_the_listing
         with open_reader(log.bucket, tmp_path) as archive:
             assert archive.topic(get_topic(log)).partitions[0].remote.lost == ()
+
+    run_with_log(tmp_path, PLAIN, scenario)
+
+
+def test_view_of_the_wal_shows_no_gap_for_a_segment_that_was_merged_with_later_uploads(tmp_path):
+    async def scenario(log):
+        await write_segments(log)
+        await log.compact()
+        head, _ = load_head(log.store, log.bucket.keys, log.head_key)
+        plan = SimpleNamespace(key="t-0", part=log.part, stored=SimpleNamespace(end=4))
+        with pytest.raises(SegmentReplaced):
+            _extend_head(log.bucket, SimpleNamespace(claims=()), SimpleNamespace(plan=plan, segments=()), head)
 
     run_with_log(tmp_path, PLAIN, scenario)
 

@@ -18,6 +18,7 @@ from tierd.reader.catalog.segment_loader import to_head_entry
 from tierd.reader.listing.folders import PartitionKey, list_topics
 from tierd.reader.listing.reported_coverage import ignoring_unreadable, list_credible_points, read_coverage_report
 from tierd.reader.segments.log_stream import stoppable_group
+from tierd.reader.segments.replacements import SegmentReplaced
 from tierd.reader.versions.later_changes import describe_purged_wal_end
 from tierd.reader.wal.conversion import convert_wal, outline_later_records, outline_wal
 from tierd.reader.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
@@ -47,6 +48,7 @@ from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.head_pages import HeadEntry
 from tierd.remote.format.heads import HEAD, Head, load_head_as, read_page, with_erased_to, with_fitted_expiry
 from tierd.remote.format.node_reports import COVERAGE, group_recovery_points, is_future_time
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.format.segment.chunk_index import plain_chunks
 from tierd.remote.format.segment.manifest import Manifest, encode_manifest
 from tierd.remote.format.wal.tables import PartitionState
@@ -386,7 +388,10 @@ def _create_head(wal: WalPlan, partition: ConvertedPartition) -> Head:
 
 
 def _extend_head(bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, head: Head) -> Head:
-    """Return the stored object *head* with the converted segments in place of any later uploads."""
+    """Return the stored object *head* with the converted segments in place of any later uploads.
+
+    Raises SegmentReplaced if a rewrite has joined one of those to earlier segments, which would leave a gap.
+    """
     plan = partition.plan
     head = limit_to_own_run(head, list_run_starts(wal.claims, plan.part))
     converted = [segment.entry for segment in partition.segments]
@@ -394,6 +399,9 @@ def _extend_head(bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, he
     unchanged_to = min([listed_to, *(entry.base for entry in converted)])
     pages = tuple(page for page in head.pages if page.stop <= unchanged_to)
     paged = [entry for page in head.pages[len(pages) :] for entry in read_page(bucket.store, bucket.keys, head, page)]
+    for entry in (*paged, *head.entries):
+        if is_rewritten(entry.segment_id) and entry.base < plan.stored.end < entry.next_base <= head.end_offset:
+            raise SegmentReplaced(f"{plan.key} was rewritten while its write-ahead log was read; repeat the command")
     listed = (entry for entry in (*paged, *head.entries) if entry.next_base <= listed_to)
     uploaded = (to_head_entry(row) for row in plan.stored.segments if row.remote.next_base > listed_to)
     extended = replace(

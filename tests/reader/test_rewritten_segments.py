@@ -38,6 +38,8 @@ from tierd.reader.verify.findings import Verdict, is_in_sample
 from tierd.reader.versions.damage_search import find_damage
 from tierd.reader.wal.view import _extend_head
 from tierd.recovery.handover import plan_export
+from tierd.recovery.importing import partition_plan
+from tierd.recovery.importing.partition_plan import ArchivedLog
 from tierd.recovery.restore.journal import RestoreRequest
 from tierd.recovery.restore.plan import plan_topics
 from tierd.recovery.restore.topic_selection import select_topics
@@ -307,6 +309,18 @@ def test_view_of_the_wal_shows_no_gap_for_a_segment_that_was_merged_with_later_u
             _extend_head(log.bucket, SimpleNamespace(claims=()), SimpleNamespace(plan=plan, segments=()), head)
 
     run_with_log(tmp_path, PLAIN, scenario)
+
+
+def test_repeated_import_brings_no_removed_record_back(tmp_path):
+    async def scenario(log):
+        await write_segments(log)
+        await log.compact()
+        archived = ArchivedLog(0, log.harness.catalog.committed(log.part, 0, 12))
+        sources = [SimpleNamespace(base=0, next_base=12)]
+        with patch.object(partition_plan.Upload, "of", return_value=SimpleNamespace(size_bytes=10**6)):
+            assert partition_plan._replacements(SimpleNamespace(was_cleaned=False), sources, archived, 0) == []
+
+    run_with_log(tmp_path, COMPACTED, scenario)
 
 
 def test_empty_batches_are_not_served_unless_nothing_follows(tmp_path):

@@ -10,6 +10,7 @@ from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
 from tierd.recovery.importing.source_logs import Notice, SourceLog, SourcePartition, SourceSegment, find_tiered_start
 from tierd.recovery.importing.staging import Upload, Workspace
+from tierd.remote.format.rewrites import is_thinned
 from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.tiering.interface.command_results import CommandOutcome
 
@@ -166,11 +167,14 @@ def _additions(segments: Sequence[SourceSegment], archived: ArchivedLog, log_sta
 def _replacements(
     partition: SourcePartition, segments: Sequence[SourceSegment], archived: ArchivedLog, log_start: int
 ) -> list[Upload]:
-    """The archived segments that are damaged, or of whose range the source may have more records."""
+    """The archived segments that are damaged, or of whose range the source may have more records.
+
+    One from which a rewrite has removed records is never replaced, because the source may have erased keys.
+    """
     uploads = []
     for row in archived.segments:
         start, stop, damaged = row.remote.base, row.remote.next_base, row.remote.segment_id in archived.damaged
-        if stop <= log_start or (row.has_all_records and not damaged):
+        if stop <= log_start or (row.has_all_records and not damaged) or is_thinned(row.remote.segment_id):
             continue
         at = bisect_right(segments, start, key=lambda segment: segment.next_base)
         sources = segments[at : bisect_left(segments, stop, key=lambda segment: segment.base)]

@@ -117,6 +117,9 @@ class Owner(Node):
 
 
 class Scenario(Hosts):
+    compacted_share = 0.2
+    """Of the topics without a retention limit."""
+
     def __init__(self, rng, root, hosts):
         super().__init__(rng, root)
         self.ledger = Ledger()
@@ -248,7 +251,7 @@ class Scenario(Hosts):
         }
         if rng.random() < 0.35:
             settings["retention.ms"] = self.ledger.retention_ms[name] = rng.choice([15_000, 60_000])
-        elif rng.random() < 0.2:
+        elif rng.random() < self.compacted_share:
             settings |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01, "delete.retention.ms": 2_000}
             self.ledger.compacted.add(name)
         partitions = rng.randint(1, 2)

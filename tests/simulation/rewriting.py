@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import zstandard
 
-from simulation import programs, thresholds
+from simulation import own_scenario, programs, thresholds
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.watch_ledger import ClusterLedger
@@ -24,6 +24,7 @@ _COMMANDS = 12
 def install(rng, scenario):
     """Call this before the first `Node` of a seed is created."""
     thresholds.lower_for_rewrites(rng)
+    own_scenario.Scenario.compacted_share = 0.8
     settings = programs.common_settings
     settings["log.cleaner.backoff.ms"] = 3_000
     settings["log.cleaner.dedupe.buffer.size"] = "1MiB"
@@ -32,6 +33,7 @@ def install(rng, scenario):
         settings["defaults.tierd.archive.compact"] = "true"
         settings["defaults.min.cleanable.dirty.ratio"] = 0.01
         settings["defaults.delete.retention.ms"] = 2_000
+    # A mirror may be promoted.
     _observe_replacements(may_compact=scenario.startswith(("own", "mirror")) or ClusterLedger.compacts_archive)
     kernel.spawn(lambda: _compact_now_and_then(rng))
 

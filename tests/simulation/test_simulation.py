@@ -220,6 +220,15 @@ def test_more_seeds_with_mishaps_pass():
     assert_passed(simulate("own_mishaps:2-12", "mirror_mishaps:3-8"))
 
 
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_seeds_with_rewrites_pass():
+    results = simulate(*(f"{name}:1-2" for name in SCENARIOS if name.endswith("+rewrites")))
+    assert_passed(results)
+    counted = {name for result in results for name in result["counts"]}
+    assert {"rewrite checked: merge", "rewrite checked: compaction"} <= counted
+
+
 @pytest.mark.slow
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
     (result,) = simulate("case:owner_evicts_during_takeover", "--disable", "own-fence")

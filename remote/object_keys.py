@@ -131,6 +131,14 @@ class PurgeRecordKey:
 
 
 @dataclass(frozen=True, slots=True)
+class KeyErasureKey:
+    """The key of the record of one `tierd erase --key`."""
+
+    topic: str
+    erasure_id: Uuid
+
+
+@dataclass(frozen=True, slots=True)
 class ArchiveKey:
     """The key of the object with the random id that identifies this prefix."""
 
@@ -231,6 +239,7 @@ Key = (
     | CoverageKey
     | CutRecordKey
     | PurgeRecordKey
+    | KeyErasureKey
     | WatchScopeKey
     | OwnerKey
     | NumberedKey
@@ -292,6 +301,13 @@ class Keys:
     @property
     def purge_record(self) -> str:
         return f"{self.own_folder}purge.json"
+
+    @property
+    def key_erasures_folder(self) -> str:
+        return f"{self.own_folder}erasures/"
+
+    def key_erasure(self, key: KeyErasureKey) -> str:
+        return f"{self.key_erasures_folder}{key.topic}-{key.erasure_id}.json"
 
     @property
     def watch_scope(self) -> str:
@@ -487,9 +503,9 @@ def _parse_own(parts: list[str]) -> Key | None:
             return _SINGLE_KEYS.get(name)
         case ["owner" | "wal" as kind, name]:
             return (_parse_owner if kind == "owner" else _parse_wal)(name)
-        case ["topics", name] if name.endswith(".json"):
+        case ["topics" | "erasures" as kind, name] if name.endswith(".json"):
             topic = _parse_topic(name.removesuffix(".json"))
-            return None if topic is None else TopicFileKey(*topic)
+            return None if topic is None else (TopicFileKey if kind == "topics" else KeyErasureKey)(*topic)
         case ["ids", name] if name.endswith(".json") and _TOPIC.fullmatch(name.removesuffix(".json")):
             return TopicIdsKey(name.removesuffix(".json"))
         case ["nodes", name] if name.endswith(".json"):

@@ -66,6 +66,8 @@ class PartitionView:
     """A description of the open transaction that holds back the last stable offset, or None."""
     cleaned_to: int | None = None
     """The offset below which the log has been compacted; None before the first compaction."""
+    erased_keys_to: int = 0
+    """`tierd erase --key` may have removed records below this offset."""
     cleaning: bool = False
     """Whether compaction may replace closed segments. No upload may start while this is set."""
     lost: tuple[tuple[int, int], ...] = ()

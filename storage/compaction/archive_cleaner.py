@@ -16,7 +16,6 @@ from tierd.storage.compaction.batch_cleaner import (
     BatchCleaner,
     BatchEraser,
     CleaningRules,
-    ErasedKeys,
     LastBatch,
     OffsetMap,
     TransactionTracker,
@@ -25,6 +24,7 @@ from tierd.storage.compaction.batch_cleaner import (
     parse_raw_records,
 )
 from tierd.storage.compaction.cleaner import CleanedSegmentWriter, clean_source, iter_source, map_source
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.compaction.job import SourceSegment
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, segment_file
@@ -158,7 +158,7 @@ class ArchiveCleaner:
                     self._require_run().create_cleaner(rewrite.group, keep_deletes_from, last_batches)
                 )
             case ErasedKeys() as keys:
-                return _CheckedCleaner(BatchEraser(keys, last_batches))
+                return _CheckedCleaner(BatchEraser(keys))
         return None
 
     def _require_run(self) -> _CompactionRun:

@@ -12,6 +12,7 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.text import counted
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.format import records as int64
 from tierd.storage.format import records as varint
 from tierd.storage.format.batch import ControlType, parse_control
@@ -165,48 +166,30 @@ class BatchCleaner:
         return empty_batch(header) if is_needed else None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ErasedKeys:
-    """Selects the records below the offset *stop* that have certain keys, of which it holds only salted hashes."""
-
-    salt: bytes
-    digests: frozenset[bytes]
-    stop: int
-
-    @classmethod
-    def of(cls, keys: Iterable[bytes], salt: bytes, stop: int) -> ErasedKeys:
-        return cls(salt=salt, digests=frozenset(hash_erased_key(key, salt) for key in keys), stop=stop)
-
-    def selects(self, offset: int, key: bytes | None) -> bool:
-        return key is not None and offset < self.stop and hash_erased_key(key, self.salt) in self.digests
-
-
-def hash_erased_key(key: bytes, salt: bytes) -> bytes:
-    return blake2b(key, digest_size=_HASH_BYTES, salt=salt).digest()
-
-
 class BatchEraser:
-    """Like `BatchCleaner`, but removes the records of the erased keys, including aborted ones, and no others."""
+    """Like `BatchCleaner`, but removes the records of the erased keys, including aborted ones, and no others.
+
+    An emptied batch stays. Otherwise recovery and verification would take its offsets for lost, and a mirror would find
+    that its source has a batch which it lacks.
+    """
 
     aborted: AbortedEntry | None = None
     """Always None, because the transaction index stays as it is."""
 
-    def __init__(self, keys: ErasedKeys, last_batches: Mapping[int, LastBatch]) -> None:
+    def __init__(self, keys: ErasedKeys) -> None:
         self._keys = keys
-        self._last_batches = last_batches
+        self.erased_records = 0
 
-    def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
+    def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes:
         if header.control or header.base_offset >= self._keys.stop:
             return batch
         payload = decompress_payload(batch, header, where)
         kept = self.select_needed(header, parse_raw_records(payload, header.count, where))
         if len(kept) == header.count:
             return batch
-        if kept:
-            horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
-            return _rewrite(header, payload, RetainedRecords.of(kept), horizon_ms)
-        is_needed = header.transactional or _is_last_of_producer(header, self._last_batches)
-        return empty_batch(header) if is_needed else None
+        self.erased_records += header.count - len(kept)
+        horizon_ms = header.base_timestamp_ms if header.delete_horizon else None
+        return _rewrite(header, payload, RetainedRecords.of(kept), horizon_ms) if kept else empty_batch(header)
 
     def select_needed(self, header: BatchHeader, records: list[RawRecord]) -> list[RawRecord]:
         return [record for record in records if not self._keys.selects(header.base_offset + record[0], record[2])]

@@ -8,14 +8,15 @@ import os
 from collections.abc import Buffer, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
-from tierd.base.files import Disk
+from tierd.base.files import Disk, path_exists
 from tierd.storage.compaction.batch_cleaner import (
     BatchCleaner,
+    BatchEraser,
     CleaningRules,
     OffsetMap,
     TransactionTracker,
@@ -23,11 +24,12 @@ from tierd.storage.compaction.batch_cleaner import (
     extract_keys,
     parse_raw_records,
 )
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
+from tierd.storage.compaction.erased_keys import ErasedKeys
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, EraseJob, SourceSegment
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
-from tierd.storage.format.indexes import MAX_RELATIVE, AbortedEntry, encode_txn_index
+from tierd.storage.format.indexes import MAX_RELATIVE, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.segment.sparse_index import IndexBuilder
@@ -42,7 +44,7 @@ class CleaningStopped(TierdError):
 class Cleaner:
     """One compaction run. *stopping* is polled before each batch, and *on_group* receives each finished segment."""
 
-    def __init__(self, job: CleanJob, disk: Disk, on_group: OnGroup, stopping: Callable[[], bool]) -> None:
+    def __init__(self, job: CleanJob | EraseJob, disk: Disk, on_group: OnGroup, stopping: Callable[[], bool]) -> None:
         self._job = job
         self._disk = disk
         self._on_group = on_group
@@ -56,7 +58,23 @@ class Cleaner:
         """
         job = self._job
         remove_cleaned_files(self._disk, job.directory)
-        offsets = self._build_offset_map()
+        return self._erase(job) if isinstance(job, EraseJob) else self._compact(job)
+
+    def _erase(self, job: EraseJob) -> CleanReport:
+        found = [source for source in job.sources if has_erased_keys(job.directory, source, job.keys, self._stopping)]
+        for source in found:
+            eraser, index = BatchEraser(job.keys), Path(self._path(source, Suffix.TXN_INDEX))
+            aborted = parse_txn_index(index.read_bytes(), str(index)) if path_exists(index) else []
+            out = self._write_group([source], eraser)
+            for entry in aborted:
+                out.note_aborted(entry)
+            self._bytes_after += out.size_bytes
+            self._on_group(replace(self._finish_group([source], out), erased_records=eraser.erased_records))
+        before = sum(source.size_bytes for source in found)
+        return CleanReport(cleaned_to=0, bytes_before=before, bytes_after=self._bytes_after)
+
+    def _compact(self, job: CleanJob) -> CleanReport:
+        offsets = self._build_offset_map(job)
         offsets.close()
         rules = CleaningRules(
             now_ms=job.now_ms,
@@ -75,9 +93,8 @@ class Cleaner:
 
     # -- first pass --
 
-    def _build_offset_map(self) -> OffsetMap:
+    def _build_offset_map(self, job: CleanJob) -> OffsetMap:
         """Map the keys of the dirty range to their latest offsets, until the map is full."""
-        job = self._job
         offsets = OffsetMap(job.memory_bytes, job.first_dirty)
         transactions = TransactionTracker(job.aborted)
         for source in job.sources:
@@ -108,7 +125,7 @@ class Cleaner:
             self._bytes_after += group.size_bytes
             self._on_group(group)
 
-    def _write_group(self, sources: list[SourceSegment], cleaner: BatchCleaner) -> CleanedSegmentWriter:
+    def _write_group(self, sources: list[SourceSegment], cleaner: BatchFilter) -> CleanedSegmentWriter:
         job = self._job
         needed = sum(source.size_bytes for source in sources)
         if self._disk.free_bytes(job.directory) < needed + job.reserve_bytes:
@@ -174,6 +191,12 @@ def iter_source(
         scan.require_whole()
     finally:
         os.close(fd)
+
+
+def has_erased_keys(directory: Path, source: SourceSegment, keys: ErasedKeys, stopping: Callable[[], bool]) -> bool:
+    """Raises CorruptFile and OSError."""
+    where = str(directory / segment_file(source.base, Suffix.LOG))
+    return any(keys.are_in(batch, header, where) for header, batch in iter_source(directory, source, stopping))
 
 
 def map_source(

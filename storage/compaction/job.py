@@ -7,6 +7,7 @@ from pathlib import Path
 from tierd.base.clock_guard import ClockGuard
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.compaction.batch_cleaner import LastBatch
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.view import PartitionView, SegmentView
 
@@ -51,6 +52,17 @@ class CleanJob:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EraseJob:
+    """The inputs for removing the records of erased keys from one partition. Each segment is rewritten alone."""
+
+    directory: Path
+    sources: tuple[SourceSegment, ...]
+    keys: ErasedKeys
+    index_interval_bytes: int
+    reserve_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CleanedGroup:
     """A compacted segment whose `.cleaned` files are durable and ready to be swapped in."""
 
@@ -59,6 +71,7 @@ class CleanedGroup:
     size_bytes: int
     append_ms: int
     has_txn_index: bool
+    erased_records: int = 0
 
     @property
     def base(self) -> int:

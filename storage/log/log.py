@@ -24,6 +24,7 @@ from tierd.storage.format.metadata_files import EpochEntry
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.log.batch_validation import RecordValidator, check_batch, validate_records
+from tierd.storage.log.empty_batches import without_empty_batches
 from tierd.storage.log.flush import LogDurability
 from tierd.storage.log.log_compaction import LogCompaction
 from tierd.storage.log.remote_seed import SeedFiles, reset_log
@@ -363,6 +364,7 @@ class Log:
             active_append_ms=active.first_append_ms,
             pinned_by=self.pinned_by,
             cleaned_to=self.compaction.cleaned_to,
+            erased_keys_to=self.compaction.erased_keys_to,
             cleaning=self.compaction.running,
             lost=tuple(lost for gap in self.gaps for lost in uncovered(self.found_gaps, *gap)),
             undecided=self.undecided_ranges,
@@ -398,6 +400,8 @@ class Log:
                 for segment in suspects:  # An open descriptor would keep the damage after the file is replaced.
                     segment.handle.drop()
                 raise
+            if found.length and offset < self.compaction.erased_keys_to:
+                return without_empty_batches(found)
             if found.length or last == stop:
                 return found
             offset = last  # compaction has removed everything up to the next gap

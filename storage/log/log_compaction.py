@@ -9,18 +9,20 @@ from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.files import Disk
 from tierd.storage.compaction.batch_cleaner import UNINDEXED_ABORT, LastBatch
 from tierd.storage.compaction.cleaner import remove_marked_files
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.compaction.job import (
     CleanedGroup,
     CleanJob,
     CleanPlan,
     CleanReport,
+    EraseJob,
     SourceSegment,
     find_cleanable_range,
     plan_clean,
 )
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
-from tierd.storage.format.file_names import Mark, Suffix, segment_file
+from tierd.storage.format.file_names import MAX_OFFSET, Mark, Suffix, segment_file
 from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.recovery.directory_inspection import LOG_LAST
 from tierd.storage.recovery.segment_recovery import find_aborted
@@ -43,6 +45,8 @@ class LogCompaction:
         self._segments = log._segments
         self.cleaned_to: int | None = None
         """The offset below which the log is compacted, as in `cleaner-offset-checkpoint`; None before any run."""
+        self.erased_keys_to = 0
+        """See `PartitionView`. The daemon sets it from its journal."""
         self.running = False
         """Whether closed segments may be replaced. No upload may start while this is set."""
         self.finished_ms: int | None = None
@@ -78,17 +82,10 @@ class LogCompaction:
         They depend on transaction markers up to the log end offset, so flush the log to its end before `swap_in`.
         """
         settings = self._log.settings
-        sources = tuple(
-            SourceSegment(
-                base=segment.base, next_base=next_base, size_bytes=segment.size_bytes, append_ms=segment.append_ms
-            )
-            for segment, next_base in self._segments.ranges()
-            if plan.start <= segment.base < plan.stop
-        )
         skips_segments = plan.start > self._segments[0].base
         return CleanJob(
             directory=self._log.directory,
-            sources=sources,
+            sources=self.list_sources(plan.start, plan.stop),
             first_dirty=plan.first_dirty,
             stop=plan.stop,
             now_ms=now_ms,
@@ -102,6 +99,27 @@ class LogCompaction:
             last_batches=self._last_batches(),
             memory_bytes=memory_bytes,
             reserve_bytes=reserve_bytes,
+        )
+
+    def erase_job(self, keys: ErasedKeys, *, reserve_bytes: int) -> EraseJob:
+        """Collect the inputs for erasing *keys* from the closed segments. Raises CorruptFile, OSError."""
+        self._aborted(self._segments[0].base, MAX_OFFSET)  # rebuilds any missing transaction index
+        return EraseJob(
+            directory=self._log.directory,
+            sources=self.list_sources(0, keys.stop),
+            keys=keys,
+            index_interval_bytes=self._log.settings.index_interval_bytes,
+            reserve_bytes=reserve_bytes,
+        )
+
+    def list_sources(self, start: int, stop: int) -> tuple[SourceSegment, ...]:
+        """Return the closed segments that begin in [start, stop)."""
+        return tuple(
+            SourceSegment(
+                base=segment.base, next_base=next_base, size_bytes=segment.size_bytes, append_ms=segment.append_ms
+            )
+            for segment, next_base in self._segments.ranges()
+            if start <= segment.base < stop
         )
 
     def swap_in(self, group: CleanedGroup) -> bool:

@@ -12,6 +12,8 @@ from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.files import path_exists
 from tierd.base.text import format_topic_command
 from tierd.config.topic_names import is_repartition_topic
+from tierd.storage.compaction.batch_cleaner import BatchEraser
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.errors import CorruptBatch, MarkerInDoubt, OffsetsSkipped, StorageFailed, UnsupportedBatch
 from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_marker
 from tierd.storage.format.batch_header import (
@@ -48,13 +50,15 @@ SkipCheck = Callable[[Sequence[BatchHeader]], bool]
 class MirrorAppender:
     """The only writer of one mirrored log. Event loop thread only."""
 
-    __slots__ = ("_lacks_offsets", "_log", "_prune_at", "_wanted_bytes", "in_source")
+    __slots__ = ("_lacks_offsets", "_log", "_prune_at", "_wanted_bytes", "erased_keys", "in_source")
 
     def __init__(self, target: Log) -> None:
         self._log = target
         self._lacks_offsets = False
         self._prune_at = _MIN_PRUNED_ENTRIES
         self._wanted_bytes = 1
+        self.erased_keys: ErasedKeys | None = None
+        """The source still has their records, which must not return when offsets are fetched again."""
         self.in_source: Collection[Transaction] = ()
         """Open transactions of which the source has been seen to have a batch since fetching last resumed."""
 
@@ -148,7 +152,7 @@ class MirrorAppender:
     def _append_if_plain(self, records: memoryview) -> bool:
         """The fast path: append all batches if they are plain and fit the active segment, or else return False."""
         target, active = self._log, self._log._segments.active
-        if target.first_open is not None or records.nbytes > self._measure_segment_space():
+        if target.first_open is not None or records.nbytes > self._measure_segment_space() or self._find_erased():
             return False
         assert active.builder is not None
         run = prepare_plain_run(
@@ -165,6 +169,11 @@ class MirrorAppender:
         target._append_plain_run(records, run)
         self.in_source = ()
         return True
+
+    def _find_erased(self) -> ErasedKeys | None:
+        """Return the erased keys that the next batches may have."""
+        keys = self.erased_keys
+        return keys if keys is not None and self._log.log_end < keys.stop else None
 
     def _measure_segment_space(self) -> int:
         """Return how many more bytes the active segment takes. The result may be negative."""
@@ -306,6 +315,11 @@ class MirrorAppender:
     def _write(self, records: memoryview, headers: list[BatchHeader], positions: list[int], at: int, stop: int) -> None:
         """Append the batches with indexes [at, stop), with one write per segment."""
         target = self._log
+        if at < stop and (keys := self._find_erased()) is not None:
+            eraser, where = BatchEraser(keys), str(target.name)
+            kept = [eraser.clean(records[positions[i] : positions[i + 1]], headers[i], where) for i in range(at, stop)]
+            records, headers = memoryview(bytearray().join(kept)), [parse_header(batch) for batch in kept]
+            positions, at, stop = [0, *accumulate(map(len, kept))], 0, len(kept)
         while at < stop:
             active, first = target._segments.active, headers[at]
             by_size = bisect_right(positions, positions[at] + self._measure_segment_space(), hi=stop + 1) - 1

@@ -57,7 +57,7 @@ def test_completion_help_and_version_import_no_other_command() -> None:
 
 
 @pytest.mark.parametrize("command", ["erase", "topics delete", "topics alter"])
-@pytest.mark.parametrize("option", ["--key", "--yse"])
+@pytest.mark.parametrize("option", ["--kes", "--yse"])
 def test_yes_is_never_suggested(capsys: pytest.CaptureFixture[str], command: str, option: str) -> None:
     result = tierd(capsys, *command.split(), "cards", option, "x")
     assert (result.code, f"No such option '{option}'" in result.err, "--yes" in result.err) == (2, True, False)

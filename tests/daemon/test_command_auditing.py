@@ -40,4 +40,15 @@ def test_pause_is_recorded_with_its_reason_and_outcome(result, outcome):
 def test_every_command_is_audited_unless_it_only_reads_or_audits_itself():
     names = {*create_handlers(Mock(settings=Mock(mode="own")), None, Mock(), Mock()), "reload"}
     unaudited = {name for name in names if not run_audited(name, Response(None)) and "topic" not in name}
-    assert unaudited == {"status", "why", "cost", "retention", "keys", "gaps", "users", "change users", "erase"}
+    assert unaudited == {
+        "status",
+        "why",
+        "cost",
+        "retention",
+        "keys",
+        "gaps",
+        "users",
+        "change users",
+        "erase",
+        "erase-keys",
+    }

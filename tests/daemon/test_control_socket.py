@@ -93,7 +93,7 @@ def test_error_becomes_a_response_with_its_exit_code(tmp_path: Path, error: Exce
         b"[1]\n",
         request('"command":[]'),
         b"\xff\n",
-        b"x" * (2 * MAX_REQUEST_BYTES) + b"\n",
+        pytest.param(b"x" * (MAX_REQUEST_BYTES + 1), id="too long"),
     ],
 )
 def test_malformed_request_gets_a_usage_error(tmp_path: Path, raw: bytes) -> None:

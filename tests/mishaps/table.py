@@ -91,6 +91,7 @@ _DATA_ROWS = (
     ),
     Row("producer-snapshot", f"{_DATA}/*/*.snapshot", {"newest": Target(f"{_PAYMENTS}/*.snapshot", _IMMUTABLE)}),
     Row("deleted-segment", f"{_DATA}/*/*.deleted", {"": Target(f"{_DATA}/profiles-0/*.log.deleted", _PUT_BACK)}),
+    Row("erased-keys", f"{_DATA}/*/tierd-erased-keys"),  # only after `erase --key`; see e2e/test_erase_keys.py
     Row("segment-inventory", f"{_DATA}/*/tierd-segments", {"": Target(f"{_ORDERS}/tierd-segments")}),
     _single("gap-copy", f"{_DATA}/*/tierd-gaps-*.json", _IMMUTABLE, after="lose_batches"),
     Row("leader-epochs", f"{_DATA}/*/leader-epoch-checkpoint", {"": Target(f"{_ORDERS}/leader-epoch-checkpoint")}),
@@ -171,6 +172,7 @@ _STATE_ROWS = (
         f"{_STATE}/set-aside/**",
         {"": Target(f"{_STATE}/set-aside/orders-0/0*", _IMMUTABLE, after="lose_batches")},
     ),
+    Row("key-erasures", f"{_STATE}/key-erasures.json"),  # only after `erase --key`; see e2e/test_erase_keys.py
     _single("erasures", f"{_STATE}/erasures.json", _IMMUTABLE, times=(STOPPED,), after="interrupt_erasure"),
     _single("clock-record", f"{_STATE}/clock.json"),
     _single("broken-database", f"{_STATE}/*.sqlite.broken-*", (Remove(),), after="break_catalog"),
@@ -236,6 +238,7 @@ _BUCKET_ROWS = (
     _single("wal-object", f"{_METADATA}/wal/*.wal", _IMMUTABLE, modes=MODES, after="resume_uploads"),
     _single("wal-record", f"{_METADATA}/wal.json", _IMMUTABLE, modes=MODES, after="resume_uploads"),
     Row("cut-record", f"{_METADATA}/cut.json"),  # only after a promotion; see simulation/promotion_cases.py
+    Row("key-erasure", f"{_METADATA}/erasures/*.json"),  # only after `erase --key`; see e2e/test_erase_keys.py
     Row("purge-record", f"{_METADATA}/purge.json"),  # only in a versioned bucket; see test_purge_invariant.py
     _single("group-file", f"{_METADATA}/groups/*.zst", _IMMUTABLE),
     _single("access-file", f"{_METADATA}/access/*.zst", _IMMUTABLE),

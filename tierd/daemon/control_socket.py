@@ -22,7 +22,8 @@ from tierd.ipc.socket_address import socket_address
 
 log = logging.getLogger(__name__)
 
-MAX_REQUEST_BYTES = 64 * 1024
+MAX_REQUEST_BYTES = 8 * 1024 * 1024
+"""The largest request has the keys of `tierd erase --keys-file`."""
 _MAX_BUFFERED_BYTES = 256 * 1024
 """Progress messages are dropped above this buffer size, so that a client that does not read cannot use up memory."""
 _NOTE_INTERVAL_S = 3.0

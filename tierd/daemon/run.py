@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import Exit, TierdError, UsageError, WrongStartOptions
 from tierd.base.garbage_collection import FullCollectionPolicy, loading_modules
+from tierd.base.ids import Uuid
 from tierd.base.log_output import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
 from tierd.config.location_types import HostPort
@@ -180,7 +181,7 @@ class _Daemon:
         if tierer is not None and mode_of(self._settings).has_source:
             self._login = broker.kafka_login = create_login_monitor(broker, tierer, self._source)
         reloader = ConfigReloader(broker, tierer, self._load_settings, self._login)
-        erase = EraseCommand(broker, tierer, self._storage.disk)
+        erase = EraseCommand(broker, tierer, self._storage.disk, self._find_source_id)
         commands = create_handlers(broker, tierer, self._settings.state_dir, erase, self._mirroring)
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
         control = ControlServer(self._settings.control_socket, commands, partial(describe_loading, broker))
@@ -192,6 +193,7 @@ class _Daemon:
         try:
             await clock_monitor.start()
             await guard.start(is_recovery=self._storage.flags.is_recovery)
+            await erase.start()
             address = await broker.start()
             await control.start()
             self._storage.startup_marker.close()
@@ -208,6 +210,9 @@ class _Daemon:
             await self._shut_down(broker, tierer, control, http)
             await clock_monitor.close()
             stall_detector.stop()
+
+    def _find_source_id(self, topic_id: Uuid) -> Uuid | None:
+        return None if self._mirroring is None else self._mirroring.fetcher.find_source_id(topic_id)
 
     def _announce_ready(self, broker: Broker, address: tuple[str, int] | None) -> None:
         fields = {}

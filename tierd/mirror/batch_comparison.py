@@ -72,8 +72,11 @@ class BatchComparison:
         if stored is not None and stored.next_offset <= source.base_offset:
             stored = await self.stored_log.read_header(source.base_offset)
 
+        erased_to = self.partition.local.log.compaction.erased_keys_to
         if stored is None:
             search.compare_headers(offset, source, None)
+        elif source.next_offset <= min(stored.base_offset, erased_to):  # The bucket serves no emptied batch.
+            search.skip(min(offset, source.base_offset))
         elif _may_be_rebuilt(source, stored):
             await self._compare_records(search, offset, source.size_bytes)
         elif source.crc != stored.crc and is_same_batch(source, stored):

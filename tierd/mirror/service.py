@@ -438,6 +438,11 @@ class Mirror:
         self._starts.forget(local.name, local.id)
         self._forget(local.name)
 
+    def find_source_id(self, topic_id: Uuid) -> Uuid | None:
+        """Return the id that a fetched topic has in the source, if the source has topic ids."""
+        source_id = self._state.source_ids.get(topic_id, topic_id)
+        return None if source_id == NO_ID else source_id
+
     async def refetch(self, name: str, *, dry_run: bool, unverified: Container[PartitionId] = ()) -> dict[str, object]:
         """End the history of a topic that is stopped or incomplete, so that a new one starts. Raise TierdError.
 

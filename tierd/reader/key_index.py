@@ -81,16 +81,25 @@ class IndexObject:
 
     def find(self, bucket: Bucket, header: IndexHeader, record_key: bytes) -> set[int]:
         """Return the numbers of the ranges that may have *record_key*."""
-        key_hash = hash_key(record_key, self._secret(bucket, header).value)
-        number = header.slicing.slice_of(key_hash)
+        return self.find_any(bucket, header, [record_key])
+
+    def find_any(self, bucket: Bucket, header: IndexHeader, record_keys: Iterable[bytes]) -> set[int]:
+        """Like `find` for several keys. Each slice is read at most once."""
+        secret = self._secret(bucket, header).value
+        by_slice = defaultdict[int, list[int]](list)
+        for key_hash in (hash_key(record_key, secret) for record_key in record_keys):
+            by_slice[header.slicing.slice_of(key_hash)].append(key_hash)
+        return {found for item in by_slice.items() for found in self._find_in_slice(bucket, header, *item)}
+
+    def _find_in_slice(self, bucket: Bucket, header: IndexHeader, number: int, hashes: Sequence[int]) -> set[int]:
         start, stop = (self.name.header_bytes + at for at in header.slice_bounds[number : number + 2])
 
         def read() -> set[int]:
             with self._reporting_corruption():
                 if stop - start > _MAX_SLICE_BYTES:
                     raise ValueError(f"slice {number} has {stop - start} bytes")
-                data = bucket.store.get(self.key, start, stop) if start < stop else b""
-                return header.slicing.find(header.check_slice(number, data), key_hash)
+                data = header.check_slice(number, bucket.store.get(self.key, start, stop) if start < stop else b"")
+                return {found for key_hash in hashes for found in header.slicing.find(data, key_hash)}
 
         return retry_if_corrupt(read)
 

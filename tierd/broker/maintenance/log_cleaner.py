@@ -131,6 +131,8 @@ class LogCleaner:
         local_log = partition.log
         if not local_log.settings.compacted or partition.is_gone or local_log.failed is not None:
             return None
+        if local_log.compaction.running:
+            return None
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
@@ -152,6 +154,8 @@ class LogCleaner:
 
     async def _clean(self, partition: Partition, *, is_forced: bool = False) -> None:
         compaction = partition.log.compaction
+        if compaction.running:  # an erasure has begun since the partition was chosen
+            return
         compaction.running = True
         partition.notify_tierer(self._tier)
         try:

@@ -14,6 +14,7 @@ from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.protocol.codes import ErrorCode
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.log.mirror_appender import MirrorAppender, SkipCheck, rewind_log
@@ -56,13 +57,23 @@ class MirroredLogs:
         self._appended = appended
         self._flush = flush
         self._appenders: dict[Partition, MirrorAppender] = {}
+        self._find_erased_keys: Callable[[Partition], ErasedKeys | None] = lambda partition: None
         self._replaced_bases: dict[Partition, int] = {}
         """The last corrupt segment that was fetched again. If its new copy is corrupt too, that is not repeated."""
 
     def _appender(self, partition: Partition) -> MirrorAppender:
         if (appender := self._appenders.get(partition)) is None:
             appender = self._appenders[partition] = MirrorAppender(partition.log)
+            appender.erased_keys = keys = self._find_erased_keys(partition)
+            if keys is not None:  # in a later history of an erased topic, nothing has set it yet
+                partition.log.compaction.erased_keys_to = keys.stop
         return appender
+
+    def set_erased_keys(self, find: Callable[[Partition], ErasedKeys | None]) -> None:
+        """Leave the records that *find* selects out of all later appends."""
+        self._find_erased_keys = find
+        for partition, appender in self._appenders.items():
+            appender.erased_keys = find(partition)
 
     def _is_writable(self, partition: Partition) -> bool:
         name = partition.name
@@ -101,8 +112,9 @@ class MirroredLogs:
         has_no_predecessor = splits_gap or offset == partition.log.local_start
         if self._tier is not None and offset == partition.copied_to and has_no_predecessor:
             seed = await self._tier.seed(partition.id)  # its snapshot may have been lost with the segment
+        is_busy = partition.log.integrity.repairing or partition.log.compaction.running
         has_changed = self._find_refetch_start(partition, source_start) != offset
-        if has_changed or not self._is_writable(partition) or partition.log.integrity.repairing:
+        if has_changed or not self._is_writable(partition) or is_busy:
             raise StorageFailed(f"{partition} cannot fetch its lost offsets again yet")
         if (corrupt_base := self._find_corrupt_base(partition, source_start)) is not None:
             self._replaced_bases[partition] = corrupt_base

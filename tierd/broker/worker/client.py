@@ -23,7 +23,7 @@ from tierd.broker.worker.handlers import (
 from tierd.ipc.child_process import ChildProcess
 from tierd.ipc.rpc import Request
 from tierd.storage.compaction.archive_cleaner import ArchiveCompaction, GroupRewrite, RewrittenGroup, SourceGroup
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, EraseJob
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class WorkerClient:
     def pid(self) -> int | None:
         return self._child.pid
 
-    async def clean(self, job: CleanJob, on_group: Callable[[CleanedGroup], bool]) -> CleanReport:
+    async def clean(self, job: CleanJob | EraseJob, on_group: Callable[[CleanedGroup], bool]) -> CleanReport:
         """Run a compaction job in the worker. Cancelling the call stops the job shortly after.
 
         *on_group* receives each cleaned group of segments in offset order and swaps it into the log; it returns False

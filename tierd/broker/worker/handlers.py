@@ -14,7 +14,7 @@ from tierd.storage.compaction.archive_cleaner import (
     SourceGroup,
 )
 from tierd.storage.compaction.cleaner import Cleaner
-from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, EraseJob
 from tierd.storage.log.batch_validation import RecordChecks, ValidationResult, validate_batch_bytes
 
 # --- The worker's request handlers. They run compaction and batch validation in threads, so that pings are answered.
@@ -39,7 +39,7 @@ class WorkerHandlers:
             ping.handled_by(lambda: None),
         )
 
-    async def _clean(self, call: Call, job: CleanJob) -> CleanReport:
+    async def _clean(self, call: Call, job: CleanJob | EraseJob) -> CleanReport:
         def send_group(group: CleanedGroup) -> None:
             # The reply also goes through the event loop, so it follows the last group.
             self._loop.call_soon_threadsafe(call.send_progress, group)
@@ -62,7 +62,7 @@ class WorkerHandlers:
 
 # --- The RPC requests that the broker sends to a worker process.
 @with_progress(CleanedGroup)
-def clean_partition(job: CleanJob, /) -> CleanReport:
+def clean_partition(job: CleanJob | EraseJob, /) -> CleanReport:
     """Compact a partition. The worker streams back the cleaned groups of segments in offset order.
 
     If cancelled, the request fails shortly after.

@@ -1,9 +1,11 @@
 """`tierd erase`: makes a running daemon delete a topic's records from every place in which tierd keeps them."""
 
+import os
 import sys
-from collections.abc import Iterator, Mapping
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 
@@ -20,6 +22,9 @@ from tierd.status.text import format_lock, size
 from tierd.tiering.erase.plan import RemainderKind, TopicLiveness
 
 _MAX_LINE_CHARS = 2_000
+_MAX_KEYS = 100_000
+_MAX_KEY_BYTES = 5 * 1024 * 1024
+"""For all keys of one command, which are sent in one request."""
 
 
 @click.command("erase", epilog="Example: tierd erase orders --before 30d --data data --dry-run")
@@ -31,12 +36,31 @@ _MAX_LINE_CHARS = 2_000
     type=TimeType(),
     help="Erase only the leading segments whose records are all older: ISO 8601, epoch milliseconds, or an age (30d).",
 )
+@click.option("--key", "texts", metavar="KEY", multiple=True, help="Erase only the records with this key. Repeatable.")
+@click.option("--key-base64", "encoded", metavar="BASE64", multiple=True, help="Like --key, for a binary key.")
+@click.option(
+    "--keys-file",
+    "files",
+    metavar="FILE",
+    type=click.File("rb"),
+    multiple=True,
+    help="Like --key, for each line of FILE, or of standard input if it is -. Write a binary key as base64:BASE64.",
+)
 @yes_option
 @location_options
 @dry_run_option
 @json_option
 def erase(
-    options: CommandLineOptions, topic: str, before_ms: int | None, yes: bool, dry_run: bool, as_json: bool
+    options: CommandLineOptions,
+    topic: str,
+    *,
+    before_ms: int | None,
+    texts: tuple[str, ...],
+    encoded: tuple[str, ...],
+    files: tuple[BinaryIO, ...],
+    yes: bool,
+    dry_run: bool,
+    as_json: bool,
 ) -> int:
     """Permanently delete the records of TOPIC now: local segments, cache, quarantine, pins, objects and old versions.
 
@@ -44,9 +68,18 @@ def erase(
     the records that a truncation in Kafka displaced. A live topic is kept and accepts new records. The command ends
     with a list of what remains where. If it is interrupted, the daemon completes the erasure.
 
+    With keys, only their records are erased, up to the current end of each partition. All others keep their offsets.
+    Watch mode cannot erase keys.
+
     Exits with 1 if data that should have been erased remains, and with 5 if the bucket is unavailable.
     """
     request = partial(send_request, load(options).control_socket, "erase", topic=topic, before_ms=before_ms)
+    if texts or encoded or files:
+        if before_ms is not None:
+            raise UsageError("--before cannot be combined with keys")
+        keys = [b64encode(key).decode() for key in _collect_keys(texts, encoded, files)]
+        # A daemon of an earlier release would ignore the keys of an `erase` request, and erase the whole topic.
+        request = partial(send_request, load(options).control_socket, "erase-keys", topic=topic, keys=keys)
     if not (yes or dry_run):
         if not sys.stdin.isatty():
             raise UsageError("erasing cannot be undone; confirm with --yes, or preview with --dry-run")
@@ -70,29 +103,77 @@ def erase(
     return reply.exit
 
 
+def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[BinaryIO]) -> list[bytes]:
+    """Return the distinct keys. No message quotes one, because it may be logged."""
+    keys = [*map(os.fsencode, texts), *(_decode_key(os.fsencode(text), "a value of --key-base64") for text in encoded)]
+    for file in files:
+        if len(content := file.read(2 * _MAX_KEY_BYTES + 1)) > 2 * _MAX_KEY_BYTES:
+            raise UsageError(f"--keys-file is larger than {size(2 * _MAX_KEY_BYTES)}; split it")
+        for number, line in enumerate(content.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
+            if line.startswith(b"base64:"):
+                keys.append(_decode_key(line.removeprefix(b"base64:"), f"line {number} of --keys-file"))
+            elif line:
+                keys.append(line)
+    keys = list(dict.fromkeys(keys))
+    if not keys:
+        raise UsageError("--keys-file has no keys")
+    if len(keys) > _MAX_KEYS or sum(map(len, keys)) > _MAX_KEY_BYTES:
+        raise UsageError(f"one command erases up to {_MAX_KEYS} keys with {size(_MAX_KEY_BYTES)} in all; split them")
+    return keys
+
+
+def _decode_key(encoded: bytes, where: str) -> bytes:
+    try:
+        return b64decode(encoded.rstrip(b"=").replace(b"-", b"+").replace(b"_", b"/"), validate=True, padded=False)
+    except ValueError:
+        raise UsageError(f"{where} is not base64") from None
+
+
 def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
     def echo(line: str) -> None:
         click.echo(printable(line, _MAX_LINE_CHARS), err=to_stderr)
 
-    for line in _describe_topics(result):
+    describe = _describe_keys if "keys" in result else _describe_offsets
+    for line in (*_describe_topics(result), *describe(result)):
         echo(line)
+    for row in result["remaining"]:
+        label = "NOT ERASED" if row["failed"] else "remains"
+        echo(f"{label}: {row['where']}: {row['detail']}{format_lock(row['until_ms'])}")
+
+
+def _describe_offsets(result: Mapping[str, Any]) -> Iterator[str]:
     rows = [row for row in result["partitions"] if row["erased_to"] or row["segments"]]
     has_several_ids = len({row["topic_id"] for row in result["partitions"]}) > 1
     for row in rows:
         topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
         where = f"{row['topic']}-{row['partition']}{topic_id}"
-        echo(f"{where}: offsets below {row['erased_to']}: found {_format_sizes(row)}")
+        yield (f"{where}: offsets below {row['erased_to']}: found {_format_sizes(row)}")
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_bytes", "local_bytes")}
     label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
     before = "" if result["before_ms"] is None else f" (before {format_utc(result['before_ms'])})"
     if result["dry_run"] or result["complete"]:
         in_wal = ", and the copies in the bucket's write-ahead log" if any(row.get("in_wal") for row in rows) else ""
-        echo(f"{label}{before}: {_format_sizes(totals)}{in_wal}")
+        yield (f"{label}{before}: {_format_sizes(totals)}{in_wal}")
     else:
-        echo(f"{label}{before}: found {_format_sizes(totals)}; {_format_outcome(result, totals['segments'])}")
-    for row in result["remaining"]:
-        label = "NOT ERASED" if row["failed"] else "remains"
-        echo(f"{label}: {row['where']}: {row['detail']}{format_lock(row['until_ms'])}")
+        yield (f"{label}{before}: found {_format_sizes(totals)}; {_format_outcome(result, totals['segments'])}")
+
+
+def _describe_keys(result: Mapping[str, Any]) -> Iterator[str]:
+    rows, keys = result["partitions"], counted(result["keys"], "key")
+    if result["dry_run"]:
+        yield f"would be erased: the records of {keys} in {counted(len(rows), 'partition')}"
+        return
+    has_several_ids = len({row["topic_id"] for row in rows}) > 1
+    for row in (row for row in rows if row["bucket_records"] or row["local_records"]):
+        topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
+        yield f"{row['topic']}-{row['partition']}{topic_id}: offsets below {row['erased_to']}: {_format_records(row)}"
+    totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_records", "local_records")}
+    yield f"{'erased' if result['complete'] else 'NOT completely erased'} {keys}: {_format_records(totals)}"
+
+
+def _format_records(row: Mapping[str, int]) -> str:
+    in_bucket = f"{counted(row['bucket_records'], 'record')} from {counted(row['segments'], 'segment')} in the bucket"
+    return f"removed {in_bucket}, and {counted(row['local_records'], 'record')} from local disk"
 
 
 def _describe_topics(result: Mapping[str, Any]) -> Iterator[str]:

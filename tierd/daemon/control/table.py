@@ -67,6 +67,7 @@ def create_handlers(
         "keys": partial(list_keys, context),
         "rotate keys": partial(rotate_keys, context),
         "erase": erase.handle_request,
+        "erase-keys": erase.handle_request,
         "refetch": partial(refetch, mirroring),
         "users": partial(list_users, broker.components.users),
         "change users": partial(change_users, broker.components.users, broker.components.audit),

@@ -7,11 +7,14 @@ nothing of it is left to retry.
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from base64 import b64decode
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 
 from tierd.base.errors import Exit, TierdError, UsageError, exit_code_for
 from tierd.base.files import Disk
+from tierd.base.ids import Uuid
 from tierd.base.retry import Backoff
 from tierd.base.text import printable
 from tierd.broker.broker import Broker
@@ -21,6 +24,7 @@ from tierd.config.state_files import ERASURES
 from tierd.config.topic_precedence import is_internal
 from tierd.daemon.control_socket import Progress, Request, Response
 from tierd.daemon.erase.journal import EraseJournal
+from tierd.daemon.erase.keys import KeyErasureOutcome, KeyErasures
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient, abort_on_error
@@ -43,9 +47,18 @@ _BACKOFF = Backoff(1_000, 3_600_000)
 
 
 class EraseCommand:
-    """Runs one erasure at a time. Keep `resume` running, and call `close` before the broker stops."""
+    """Runs one erasure at a time. Call `start` before the broker serves, and `close` before it stops.
 
-    def __init__(self, broker: Broker, tierer: TiererClient | None, disk: Disk) -> None:
+    Keep `resume` running. *find_source_id* returns the id that a topic has in a mirror's source.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        tierer: TiererClient | None,
+        disk: Disk,
+        find_source_id: Callable[[Uuid], Uuid | None] = lambda topic_id: None,
+    ) -> None:
         """Raises StartRefused if the journal is corrupt."""
         self._broker = broker
         self._tierer = tierer
@@ -54,6 +67,7 @@ class EraseCommand:
         self._unrecorded = set(self._journal.pending)
         """The erasures that may not be in the heads yet. Their topics are not uploaded meanwhile."""
         self._lock = asyncio.Lock()
+        self._keys = None if self._local is None else KeyErasures(self._local, tierer, self._lock, find_source_id)
         self._tasks = BackgroundTasks()
         self._has_pending = asyncio.Event()
         self._reasons: dict[Erasure, str] = {}
@@ -63,10 +77,15 @@ class EraseCommand:
 
     def list_warnings(self) -> list[str]:
         reasons = {str(one.target): self._reasons.get(one, _SEE_ERASE) for one in self._journal.pending}
-        return [f"the erasure of topic {topic} is not complete; {why}" for topic, why in sorted(reasons.items())]
+        found = [f"the erasure of topic {topic} is not complete; {why}" for topic, why in sorted(reasons.items())]
+        return found if self._keys is None else found + self._keys.list_warnings()
+
+    async def start(self) -> None:
+        if self._keys is not None:
+            await self._keys.start()
 
     async def handle_request(self, request: Request, progress: Progress) -> Response:
-        """Handle {topic, before_ms, dry_run}. The erasure continues if the client disconnects."""
+        """Handle {topic, before_ms, keys, dry_run}. The erasure continues if the client disconnects."""
         name, before_ms = str(request["topic"]), request.get("before_ms")
         if not mode_of(self._broker.settings).writes_bucket:
             raise UsageError(
@@ -76,12 +95,81 @@ class EraseCommand:
         target = await self._resolve(name)
         if self._local is not None and is_internal(target.topic):
             raise UsageError(f"{target.topic} is an internal topic, which the broker needs; it cannot be erased")
+        if request.get("keys") is not None:
+            return await self._handle_keys(target, request, progress)
         if request.get("dry_run"):
             plans = await self._plan_with_displaced(target, before_ms, dry_run=True)
             unreachable = () if self._local is None else self._local.find_unreachable(target)
             return self._respond(target, before_ms, plans, unreachable, dry_run=True)
         work = self._erase(target, before_ms, lambda update: progress(asdict(update) | {"detail": ""}))
         return await self._tasks.run_shielded(work)
+
+    async def _handle_keys(self, target: EraseTarget, request: Request, progress: Progress) -> Response:
+        if self._keys is None or self._local is None:
+            raise UsageError(
+                "watch mode cannot erase keys, because it never changes Kafka's files; erase the whole topic, or its "
+                "oldest segments with --before"
+            )
+        keys = list(dict.fromkeys(map(b64decode, request["keys"])))
+        if request.get("dry_run"):
+            plans = await self._plan_with_displaced(target, None, dry_run=True)
+            return self._respond_to_keys(
+                target, len(keys), plans, {}, self._local.find_unreachable(target), dry_run=True
+            )
+        work = self._erase_keys(self._keys, target, keys, lambda update: progress(asdict(update) | {"detail": ""}))
+        return await self._tasks.run_shielded(work)
+
+    async def _erase_keys(
+        self, erasures: KeyErasures, target: EraseTarget, keys: Sequence[bytes], report: ProgressCallback
+    ) -> Response:
+        release_uploads = partial(self._update_hold, target.topic)
+        async with self._lock:
+            try:
+                self._update_hold(target.topic, is_planning=True)
+                plans = await self._plan_with_displaced(target, None, dry_run=False)
+                begun = {item: await erasures.begin(item, plan.partitions, keys) for item, plan in plans.items()}
+                outcomes = {item: KeyErasureOutcome() for item in plans}
+                try:
+                    for item, erasure in begun.items():
+                        await erasures.complete(
+                            erasure, outcomes[item], plain_keys=keys, report=report, on_logs_erased=release_uploads
+                        )
+                except (TierdError, OSError) as error:
+                    failure = _describe_interruption(target, error)
+                    response = self._respond_to_keys(target, len(keys), plans, outcomes, [failure], dry_run=False)
+                    return Response(response.result, _find_exit_code(error))
+            except OSError as error:
+                raise TierdError(f"cannot begin the erasure in topic {target}: {error}; repeat the command") from error
+            finally:
+                release_uploads()
+        return self._respond_to_keys(target, len(keys), plans, outcomes, (), dry_run=False)
+
+    def _respond_to_keys(
+        self,
+        target: EraseTarget,
+        key_count: int,
+        plans: Mapping[EraseTarget, ErasePlan],
+        outcomes: Mapping[EraseTarget, KeyErasureOutcome],
+        found: Iterable[Remainder],
+        *,
+        dry_run: bool,
+    ) -> Response:
+        partitions = []
+        for planned, plan in plans.items():
+            outcome = outcomes.get(planned, KeyErasureOutcome())
+            found = (*found, *outcome.result.remainders)
+            found += tuple(item for item in plan.remainders if dry_run or item.kind is RemainderKind.UNKNOWN_OBJECT)
+            partitions += [
+                {"topic": planned.topic, "topic_id": str(p.topic_id), "topic_state": plan.topics[p.topic_id]}
+                | {"partition": p.partition, "erased_to": p.stop, "segments": outcome.result.segments.get(p.part, 0)}
+                | {"bucket_records": outcome.result.records.get(p.part, 0)}
+                | {"local_records": outcome.local_records.get(p.part, 0)}
+                for p in plan.partitions
+            ]
+        bare = {planned: replace(plan, remainders=()) for planned, plan in plans.items()}
+        response = self._respond(target, None, bare, found, dry_run=dry_run)
+        assert isinstance(response.result, dict)
+        return Response({**response.result, "keys": key_count, "partitions": partitions}, response.exit)
 
     async def _resolve(self, name: str) -> EraseTarget:
         """Read *name* as `NAME.TOPIC_ID` if it has that form, unless a topic has had exactly this name."""
@@ -130,10 +218,9 @@ class EraseCommand:
             try:
                 results = [await self._complete(erasure, report) for erasure in erasures]
             except (TierdError, OSError) as error:
-                detail = f"the erasure was interrupted, and the daemon will retry it: {printable(str(error))}"
-                failure = Remainder(kind=RemainderKind.UNCHECKED, where=str(target), detail=detail, failed=True)
+                failure = _describe_interruption(target, error)
                 response = self._respond(target, before_ms, plans, [failure], dry_run=False)
-                return Response(response.result, exit_code_for(error) if isinstance(error, TierdError) else Exit.FAILED)
+                return Response(response.result, _find_exit_code(error))
             finally:
                 self._has_pending.set()
             remainders = [remainder for result in results for remainder in result.remainders]
@@ -178,6 +265,9 @@ class EraseCommand:
 
     async def resume(self) -> None:
         """Retry the journal's erasures until cancelled, with a backoff of up to an hour."""
+        await asyncio.gather(self._resume_offsets(), *([] if self._keys is None else [self._keys.resume()]))
+
+    async def _resume_offsets(self) -> None:
         delays_s = _BACKOFF.delays_s()
         while True:
             self._has_pending.clear()
@@ -276,6 +366,15 @@ def _needs_retry(remainder: Remainder) -> bool:
     Only a new erasure with a later end can delete a straddling segment.
     """
     return remainder.failed and not remainder.final and remainder.kind is not RemainderKind.STRADDLING
+
+
+def _describe_interruption(target: EraseTarget, error: TierdError | OSError) -> Remainder:
+    detail = f"the erasure was interrupted, and the daemon will retry it: {printable(str(error))}"
+    return Remainder(kind=RemainderKind.UNCHECKED, where=str(target), detail=detail, failed=True)
+
+
+def _find_exit_code(error: TierdError | OSError) -> Exit:
+    return exit_code_for(error) if isinstance(error, TierdError) else Exit.FAILED
 
 
 def _describe_newly_displaced(displaced: EraseTarget) -> Remainder:

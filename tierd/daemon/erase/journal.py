@@ -7,6 +7,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.files import Disk, path_exists, write_atomically
 from tierd.remote.format.documents import DocumentCodec
+from tierd.remote.format.key_erasures import KeyErasure
 from tierd.remote.object_keys import MAX_PROGRESS_BYTES
 from tierd.tiering.erase.plan import Erasure
 
@@ -46,3 +47,31 @@ class EraseJournal:
             self._disk.unlink(self._path)
             self._disk.fsync_dir(self._path.parent)
         self.pending = tuple(erasures)
+
+
+# --- The journal of key erasures, `<state>/key-erasures.json`. It also keeps the complete ones.
+
+
+@dataclass(frozen=True, slots=True)
+class _KeyDocument:
+    erasures: tuple[KeyErasure, ...]
+
+
+_KEY_CODEC = DocumentCodec(_KeyDocument, MAX_PROGRESS_BYTES)
+
+
+class KeyErasureJournal:
+    def __init__(self, path: Path, disk: Disk) -> None:
+        """Raises StartRefused if the file is corrupt, and OSError."""
+        self._path = path
+        self._disk = disk
+        try:
+            self.erasures = _KEY_CODEC.load(path).erasures if path_exists(path) else ()
+        except CorruptFile as error:
+            raise StartRefused(f"{error}; delete the file, start tierd, and repeat the last `tierd erase`") from error
+
+    def put(self, *erasures: KeyErasure) -> None:
+        """Durably add *erasures*, or replace those with their ids. Raises DiskFull, OSError."""
+        merged = tuple({erasure.erasure_id: erasure for erasure in (*self.erasures, *erasures)}.values())
+        write_atomically(self._disk, self._path, _KEY_CODEC.encode_within_limits(_KeyDocument(merged), str(self._path)))
+        self.erasures = merged

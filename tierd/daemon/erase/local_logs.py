@@ -49,7 +49,7 @@ class LocalLogs:
 
     def hold_uploads(self, topic: str, *, is_held: bool) -> None:
         """Suspend or resume the topic's uploads. Otherwise the segments that an erasure closes would be uploaded."""
-        for partition in self._partitions(topic):
+        for partition in self.list_partitions(topic):
             if partition.are_uploads_held != is_held:
                 partition.are_uploads_held = is_held
                 partition.notify_tierer(self.broker.tier)
@@ -60,7 +60,7 @@ class LocalLogs:
         Only flushed offsets are erased, so that a power failure cannot make new records reuse them.
         """
         topic = target.topic
-        partitions = [partition for partition in self._partitions(topic) if target.covers(partition.id.topic_id)]
+        partitions = [partition for partition in self.list_partitions(topic) if target.covers(partition.id.topic_id)]
         if any(partition.id in self.broker.partitions.waiting for partition in partitions):
             raise RemoteUnavailable(f"topic {topic} is waiting for the bucket; try again once it accepts writes")
         stops = {}
@@ -122,15 +122,21 @@ class LocalLogs:
                 erase_partition_files, self.disk, partition.log.directory, stop, is_complete=erasure.before_ms is None
             )
         by_number = {partition.name.partition: stop for partition, stop in stops.items()}
-        async with manager.changes.lock:  # a topic that is being deleted has its directories renamed by then
-            for directory in manager.directories:
-                await self.broker.commits.empty_journal(directory)
-                await asyncio.to_thread(directory.doomed.purge_topic, target.topic, partial(may_belong_to, target))
-                found += await asyncio.to_thread(list, find_unserved_directories(directory.path, target, by_number))
+        found += await self.erase_unserved(target, by_number)
         found += await asyncio.to_thread(
             erase_state_files, self.disk, self.broker.settings.state_dir, erasure, by_number
         )
         return [*found, *(remainder for remainder in self.find_unreachable(target) if remainder not in found)]
+
+    async def erase_unserved(self, target: EraseTarget, stops: Mapping[int, int]) -> list[Remainder]:
+        """Empty the commit journals, remove the directories of deleted topics, and report other copies."""
+        manager, found = self.broker.partitions, list[Remainder]()
+        async with manager.changes.lock:  # a topic that is being deleted has its directories renamed by then
+            for directory in manager.directories:
+                await self.broker.commits.empty_journal(directory)
+                await asyncio.to_thread(directory.doomed.purge_topic, target.topic, partial(may_belong_to, target))
+                found += await asyncio.to_thread(list, find_unserved_directories(directory.path, target, stops))
+        return found
 
     def find_unreachable(self, target: EraseTarget) -> Iterator[Remainder]:
         """Report the local data that the broker cannot change."""
@@ -146,7 +152,7 @@ class LocalLogs:
                 detail = "this partition has no topic id; run `tierd assign-ids`, then repeat the command"
                 yield Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail, failed=True)
 
-    def _partitions(self, name: str) -> list[Partition]:
+    def list_partitions(self, name: str) -> list[Partition]:
         topic = self.broker.partitions.topic(name)
         return [] if topic is None or topic.read_only else list(topic.partitions.values())
 
@@ -224,7 +230,7 @@ def find_unserved_directories(data_dir: Path, target: EraseTarget, stops: Mappin
 
 
 def _has_offsets_below(directory: Path, stop: int) -> bool:
-    files = (parse_segment_file(path.name) for path in _list_files(directory))
+    files = (parse_segment_file(path.name) for path in list_files(directory))
     return any(file is not None and file.suffix is Suffix.LOG and file.offset < stop for file in files)
 
 
@@ -236,8 +242,8 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
     kept if only one topic of the name is erased.
     """
     found = []
-    for folder, number in _list_quarantine_folders(state_dir / SET_ASIDE, erasure.topic):
-        for path in _list_files(folder):
+    for folder, number in list_quarantine_folders(state_dir / SET_ASIDE, erasure.topic):
+        for path in list_files(folder):
             if not path.name[:_OFFSET_DIGITS].isdigit():
                 continue  # metadata, such as a record of gaps
             is_later = path.stat().st_mtime_ns // 1_000_000 > erasure.requested_ms
@@ -257,11 +263,11 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
                     found.append(Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail))
         disk.fsync_dir(folder)
     for erased in erasure.partitions:
-        _erase_staged(disk, state_dir, erased.part)
+        erase_staged(disk, state_dir, erased.part)
     return found
 
 
-def _erase_staged(disk: Disk, state_dir: Path, part: PartitionId) -> None:
+def erase_staged(disk: Disk, state_dir: Path, part: PartitionId) -> None:
     for folder, _, names in os.walk(state_dir / IMPORT_STAGING / str(part)):
         for name in names:
             disk.unlink(Path(folder, name))
@@ -269,10 +275,10 @@ def _erase_staged(disk: Disk, state_dir: Path, part: PartitionId) -> None:
 
 
 def has_quarantined_files(state_dir: Path, topic: str) -> bool:
-    return any(_list_quarantine_folders(state_dir / SET_ASIDE, topic))
+    return any(list_quarantine_folders(state_dir / SET_ASIDE, topic))
 
 
-def _list_quarantine_folders(root: Path, topic: str) -> Iterator[tuple[Path, int]]:
+def list_quarantine_folders(root: Path, topic: str) -> Iterator[tuple[Path, int]]:
     for folder in sorted(root.iterdir()) if is_directory(root) else ():
         if (
             (name := parse_partition_directory(folder.name)) is not None
@@ -282,7 +288,7 @@ def _list_quarantine_folders(root: Path, topic: str) -> Iterator[tuple[Path, int
             yield folder, name.partition
 
 
-def _list_files(folder: Path) -> list[Path]:
+def list_files(folder: Path) -> list[Path]:
     try:
         return sorted(path for path in folder.iterdir() if is_regular_file(path))
     except FileNotFoundError:

@@ -16,6 +16,7 @@ from tierd.reader.catalog.status_queries import DeletedTopic, RefusedDelete
 from tierd.reader.inventory.open_notices import OpenNotices
 from tierd.remote.format.failures import Failure
 from tierd.remote.format.kafka_snapshots import KafkaTopicFile
+from tierd.remote.format.key_erasures import KeyErasure
 from tierd.remote.format.node_reports import CoverageReport, NodeReport
 from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedRange
 from tierd.remote.format.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus, TopicOrigin
@@ -26,7 +27,7 @@ from tierd.status.recovery_point import RecoveryStatus
 from tierd.status.retention import DeletedRecords
 from tierd.storage.view import AbortedTxn, ComparedSegment, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.context.bucket_usage import Pause, PauseResult, StoredRow, UsageRow
-from tierd.tiering.erase.plan import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
+from tierd.tiering.erase.plan import ErasePlan, EraseResult, EraseTarget, Erasure, KeyEraseResult, LocalSegments
 from tierd.tiering.interface.command_results import CommandProgress, CommandResult, GapRow, KeyUsage, PinnedRange
 from tierd.tiering.interface.options import (
     ContinuedLog,
@@ -260,6 +261,21 @@ def record_erasure(erasure: Erasure, /) -> None:
 @with_progress(CommandProgress)
 def erase_objects(erasure: Erasure, /) -> EraseResult:
     """Delete the objects, cached data and pins of a recorded erasure."""
+
+
+@Procedure
+def read_key_erasures() -> tuple[KeyErasure, ...]:
+    """Return the bucket's records of `tierd erase --key`."""
+
+
+@Procedure
+def record_key_erasure(erasure: KeyErasure, /) -> None:
+    """Store the record in the bucket."""
+
+
+@with_progress(CommandProgress)
+def erase_keys(erasure: KeyErasure, plain_keys: tuple[bytes, ...], /) -> KeyEraseResult:
+    """Remove the records of a recorded erasure from the bucket. The local logs must have none of them."""
 
 
 @Procedure

@@ -30,6 +30,8 @@ from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.storage.view import PartitionView
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.erase.key_eraser import KeyEraser
+from tierd.tiering.erase.key_records import KeyErasureRecords
 from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.interface.command_results import CommandResult
 from tierd.tiering.interface.options import OpenReport, OpenRequest, SourceState, TiererOptions
@@ -86,6 +88,13 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     )
     process.rpc.register(m.plan_erasure.handled_by(eraser.plan))
     register_erase_handlers(process, eraser)
+    keys = KeyEraser(eraser, tierer.rewriter, tierer.retention.deleter, KeyErasureRecords(resources.bucket))
+    tierer.context.find_erased_keys = keys.records.find_keys
+    process.rpc.register(
+        m.read_key_erasures.handled_by(keys.read_records),
+        m.record_key_erasure.handled_by(keys.record),
+        m.erase_keys.handled_with_call(lambda call, erasure, plain: keys.erase(erasure, plain, call.send_progress)),
+    )
 
 
 # --- RPC handlers for uploading tierd's own logs (own mode), and the calls back into the broker. Event loop only.

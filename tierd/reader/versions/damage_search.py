@@ -47,6 +47,7 @@ from tierd.remote.object_keys import (
     HeadKey,
     IndexKey,
     KafkaSnapshotKey,
+    KeyErasureKey,
     Keys,
     NodeKey,
     NoticeKey,
@@ -146,7 +147,7 @@ class _Search:
         partition: list[History] = []
         for history in folder:
             match name := self.keys.parse(history[0].key):
-                case None | IndexKey() | PurgeRecordKey():
+                case None | IndexKey() | KeyErasureKey() | PurgeRecordKey():
                     pass  # no read or restore depends on these
                 case NumberedKey() | KafkaSnapshotKey() | CommitFileKey():
                     series.append(history)

@@ -142,7 +142,7 @@ def list_restorable(catalog: Catalog, view: PartitionView) -> list[Span]:
 def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -> int:
     """Return the end of the last local segment that is smaller than its remote copy, or else the local start offset.
 
-    Only compaction shrinks a segment after its upload, so any other smaller file means that the disk has lost
+    Only the cleaner shrinks a segment after its upload, so any other smaller file means that the disk has lost
     records. Its copy may consist of several remote segments. They are compared with it only if together they have
     exactly its offsets.
     """
@@ -154,7 +154,7 @@ def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -
         while copied_to < segment.next_base and copied_to in copies:
             copied_bytes += copies[copied_to].size_bytes
             copied_to = copies[copied_to].next_base
-        is_compacted = view.cleaning or segment.base < (view.cleaned_to or 0)
+        is_compacted = view.cleaning or segment.base < max(view.cleaned_to or 0, view.erased_keys_to)
         if copied_to == segment.next_base and segment.size_bytes < copied_bytes and not is_compacted:
             end = segment.next_base
     return end

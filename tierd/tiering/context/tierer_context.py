@@ -44,6 +44,7 @@ from tierd.remote.format.views import Claim, ClaimState, CorruptSegment, RemoteP
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.status.stored_problems import find_pending_purges
+from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.view import PartitionView
 from tierd.tiering.context.bucket_usage import Pause, read_pause
 from tierd.tiering.context.source_policies import DeleteRetentionHistory, SourcePolicies
@@ -424,6 +425,8 @@ class TiererContext:
     stopping: bool = False
     node: int | None = None
     """In watch mode, the id of the watched Kafka broker."""
+    find_erased_keys: Callable[[PartitionId, int], ErasedKeys | None] = lambda part, offset: None
+    """Returns the keys whose records from an offset on must not enter the bucket again. Blocking."""
     compacted_in_source: set[Uuid] = field(default_factory=set)
     """In mirror mode, the topics that the source compacts."""
     corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)

@@ -67,7 +67,7 @@ class OwnEraser:
         Only the broker knows which topic is live, so the plan has all of them as deleted.
         """
         context, topic = self.context, target.topic
-        await self._require_claim()
+        await self.require_claim()
         objects = await context.blocking(partial(TopicObjects, context.bucket, topic))
         by_part = {segments.part: segments for segments in local}
         parts = await context.blocking(partial(find_partitions, context.bucket, topic))
@@ -135,7 +135,7 @@ class OwnEraser:
     async def record(self, erasure: Erasure) -> None:
         """Record the erased offsets in the heads. From then on, they are neither uploaded nor recovered."""
         context = self.context
-        await self._require_claim()
+        await self.require_claim()
         stops = {p.part: p.stop for p in erasure.partitions if p.stop}
         await asyncio.to_thread(context.catalog.erased.advance, stops)  # the WAL can outlive a partition's row
         stops = {part: stop for part, stop in stops.items() if context.catalog.partition(part) is not None}
@@ -167,7 +167,7 @@ class OwnEraser:
             results[erased.part] = await self._erase_partition(objects, erasure, erased)
             progress.add(erased)
 
-        await self._require_claim()
+        await self.require_claim()
         at_once = count_partitions_at_once(context.bucket, (erased.segments for erased in erasure.partitions))
         await context.bucket.transfers.for_each(erasure.partitions, erase, at_once)
         await self.purge_cache()
@@ -193,7 +193,7 @@ class OwnEraser:
         kept_ids, strays = {segment.segment_id for segment in kept}, set(erased.strays)
         selected = [row for row in rows if row.remote.base < erased.stop or row.remote.segment_id in strays]
         selected = [row for row in selected if row.remote.segment_id not in kept_ids]
-        due = [row for row in selected if not self._may_be_in_flight(row, now_ms)]
+        due = [row for row in selected if not self.may_be_in_flight(row, now_ms)]
         for row in selected:
             context.drop_cached(row.remote.segment_id)
 
@@ -237,11 +237,11 @@ class OwnEraser:
 
         update_head(store, keys, change, topic=topic, topic_id=part.topic_id, partition=part.partition)
 
-    def _may_be_in_flight(self, row: CatalogSegment, now_ms: int) -> bool:
+    def may_be_in_flight(self, row: CatalogSegment, now_ms: int) -> bool:
         """Return whether a request of this abandoned upload can still take effect. Its row must then be kept."""
         return row.due_ms is not None and now_ms < row.due_ms <= now_ms + self.context.options.settle_ms
 
-    async def _require_claim(self) -> None:
+    async def require_claim(self) -> None:
         if not await self.context.ownership.verify():
             raise RemoteUnavailable(f"the bucket is not claimed: {self.context.claim_status.why_not_owned}")
 

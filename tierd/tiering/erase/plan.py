@@ -30,6 +30,7 @@ class RemainderKind(StrEnum):
     OTHER_HOSTS = "other_hosts"
     BACKUPS = "backups"
     WAL = "wal"
+    NOT_REWRITTEN = "not_rewritten"
 
 
 class TopicLiveness(StrEnum):
@@ -148,6 +149,16 @@ class EraseResult:
     """False while a request of a failed upload may still take effect, so that the erasure must be repeated."""
     displaced: tuple[EraseTarget, ...] = ()
     """Like `ErasePlan.displaced`, but as of the time after the erasure was recorded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyEraseResult:
+    remainders: tuple[Remainder, ...] = ()
+    is_settled: bool = True
+    segments: Mapping[PartitionId, int] = field(default_factory=dict)
+    """How many segments in the bucket were rewritten."""
+    records: Mapping[PartitionId, int] = field(default_factory=dict)
+    """How many records were removed from them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -252,8 +252,14 @@ class TopicObjects(ErasableObjects):
     def erase(self, part: PartitionId, stop: int, strays: Collection[Uuid], kept: Collection[Uuid]) -> list[Remainder]:
         """Delete the *strays* and the segments that start below *stop*, except those in *kept*. Return what remains.
 
-        Their key index is deleted too. A segment counts as erased only once a listing no longer shows it.
+        Their key index is deleted too.
         """
+        return self.erase_segments(part, stop, strays, kept) + self.erase_index(part, None if strays else stop)
+
+    def erase_segments(
+        self, part: PartitionId, stop: int, strays: Collection[Uuid], kept: Collection[Uuid]
+    ) -> list[Remainder]:
+        """Like `erase`, without the key index. A segment counts as erased only once a listing no longer shows it."""
 
         def is_selected(name: SegmentName) -> bool:
             return name.segment_id not in kept and (name.base < stop or name.segment_id in strays)
@@ -264,8 +270,7 @@ class TopicObjects(ErasableObjects):
         refused: dict[str, DeleteOutcome] = {}
         is_done = any(not self._delete(self._folder(part), is_selected_key, refused) for _ in range(_MAX_PASSES))
         found = ListedObjects() if is_done and not refused else self.scan(part, is_selected)
-        remainders = self._erase_index(part, None if strays else stop)
-        remainders += self._describe_retained(self._folder(part), is_selected_key)
+        remainders = self._describe_retained(self._folder(part), is_selected_key)
         if not found.names:
             return remainders
         refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
@@ -285,13 +290,14 @@ class TopicObjects(ErasableObjects):
         )
         return [remainder, *remainders]
 
-    def _erase_index(self, part: PartitionId, stop: int | None) -> list[Remainder]:
-        """Delete the objects of the key index that start below *stop*, or all. Call it after deleting the segments."""
+    def erase_index(self, part: PartitionId, stop: int | None, kept: Collection[str] = ()) -> list[Remainder]:
+        """Delete the objects of the key index that start below *stop*, or all, but not *kept*. Segments go first."""
         store, keys = self._bucket.store, self._bucket.keys
         folder = keys.index_prefix(self._topic, part.topic_id, part.partition)
 
         def is_selected(key: str) -> bool:
-            return isinstance(name := keys.parse(key), IndexKey) and (stop is None or name.first < stop)
+            name = keys.parse(key)
+            return isinstance(name, IndexKey) and (stop is None or name.first < stop) and key not in kept
 
         refused = index_refused(store.delete([info.key for info in store.list(folder) if is_selected(info.key)]))
         if self._versioned is not None:

@@ -76,6 +76,12 @@ class WalEraser:
         self._next_pass_ms = self._context.clock.monotonic_ms()
         return EraseResult(tuple(remainders), is_settled=not self._has_recent_failure())
 
+    async def replace_objects(self, erasure: Erasure) -> EraseResult:
+        """Like `erase`, but the offsets stay in the local logs, from which they are logged again."""
+        stops = {erased.part: erased.stop for erased in erasure.partitions if erased.stop}
+        remainders = await self._erase(stops, erasure, clears_offsets=False)
+        return EraseResult(tuple(remainders), is_settled=not self._has_recent_failure())
+
     async def tick(self) -> None:
         """Apply the erasures that no journal has, as of release 0.2.0 or a lost host, and check late objects."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
@@ -100,7 +106,9 @@ class WalEraser:
     def has_wal(self) -> bool:
         return self._releaser.keeper.record is not None or bool(self._objects.listed)
 
-    async def _erase(self, stops: Mapping[PartitionId, int], erasure: Erasure | None) -> list[Remainder]:
+    async def _erase(
+        self, stops: Mapping[PartitionId, int], erasure: Erasure | None, *, clears_offsets: bool = True
+    ) -> list[Remainder]:
         context, writer = self._context, self._releaser.writer
         complete = erasure if erasure is not None and erasure.before_ms is None else None
         erased = ErasedRecords(stops, self._objects.is_void, complete)
@@ -115,7 +123,7 @@ class WalEraser:
                 remainders += await context.blocking(partial(self._describe_retained, objects, erasure, barrier))
             if self.has_wal:
                 remainders += (remainder for remainder in objects.remainders if remainder.failed)
-                if all(remainder.final for remainder in remainders) and not may_arrive_late:
+                if clears_offsets and all(remainder.final for remainder in remainders) and not may_arrive_late:
                     await self._record_cleared(stops)
         return remainders
 

@@ -10,6 +10,7 @@ import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
@@ -41,10 +42,11 @@ async def repair_segment(
         copies.append(replacer.download(replaced))
     if local := _find_local(view, lost):
         copies.append(_copy_local(replacer, view, local, lost))
+    erased = await context.blocking(partial(context.find_erased_keys, view.id, lost.remote.base)) if copies else None
     for copy in copies:
         try:
             async with copy as download:
-                result, _ = await replacer.clean(view, download, None)
+                result, _ = await replacer.clean(view, download, erased)
                 is_different = result.size_bytes != lost.remote.size_bytes
                 if is_different and not _is_compacted(view, lost):
                     continue
@@ -61,7 +63,7 @@ async def repair_segment(
 
 
 def _is_compacted(view: PartitionView, lost: CatalogSegment) -> bool:
-    return is_thinned(lost.remote.segment_id) or lost.remote.base < (view.cleaned_to or 0)
+    return is_thinned(lost.remote.segment_id) or lost.remote.base < max(view.cleaned_to or 0, view.erased_keys_to)
 
 
 def _find_replaced(context: TiererContext, lost: CatalogSegment) -> Group:

@@ -27,6 +27,7 @@ from tempfile import mkdtemp
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId
 from tierd.config.bucket import COLD
 from tierd.config.state_files import REWRITES
@@ -500,7 +501,7 @@ def _collect_indexes(download: Download, *, is_compacted: bool) -> SegmentIndexe
 
     def read(suffix: Suffix) -> bytes:
         path = download.directory / segment_file(download.rows[0].remote.base, suffix)
-        return path.read_bytes() if path.exists() else b""
+        return path.read_bytes() if path_exists(path) else b""
 
     files = replace(
         download.last_indexes,

@@ -132,4 +132,12 @@ class UploadRunner:
     def resources(self) -> UploadResources:
         context = self._context
         correct_ms = context.clock_guard.correct_ms
-        return UploadResources(context.bucket, context.catalog, context.clock, context.options, self.window, correct_ms)
+        return UploadResources(
+            context.bucket,
+            context.catalog,
+            context.clock,
+            context.options,
+            self.window,
+            correct_ms,
+            context.find_erased_keys,
+        )

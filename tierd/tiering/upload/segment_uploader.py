@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.units import show_ms
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.remote_segment import RemoteSegment
@@ -42,6 +42,9 @@ from tierd.remote.object_keys import SegmentName, check_object_size
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
+from tierd.storage.compaction.cleaner import has_erased_keys
+from tierd.storage.compaction.erased_keys import ErasedKeys
+from tierd.storage.compaction.job import SourceSegment
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.records import iter_records
@@ -85,6 +88,7 @@ class UploadResources:
     window: UploadWindow
     correct_ms: Callable[[int], int] = lambda stamp_ms: stamp_ms
     """The bucket gets corrected append times, because only this host knows that its clock was slow."""
+    find_erased_keys: Callable[[PartitionId, int], ErasedKeys | None] = lambda part, offset: None
 
 
 class SegmentUploader:
@@ -157,6 +161,7 @@ class SegmentUploader:
         if self._segment.size_bytes == 0:
             return
         self._check_cancelled()
+        self._refuse_erased_keys()
         resources = self._resources
         if is_rewritten(self._segment_id):
             due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.age_guard_ms
@@ -241,6 +246,20 @@ class SegmentUploader:
             epochs=(),
         )
         return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)
+
+    def _refuse_erased_keys(self) -> None:
+        """Every upload of a daemon passes here, whichever copy of the records it is from."""
+        view, segment = self._view, self._segment
+        if (keys := self._resources.find_erased_keys(view.id, segment.base)) is None:
+            return
+        base, position = locate_data(segment)
+        file = SourceSegment(
+            base=base, next_base=segment.next_base, size_bytes=position + segment.size_bytes, append_ms=0
+        )
+        if has_erased_keys(view.directory, file, keys, lambda: False):
+            raise TierdError(
+                f"segment {segment.base} of {view.name} has erased records; repeat `tierd erase` with their keys"
+            )
 
     def _check_cancelled(self) -> None:
         if self._stopping():

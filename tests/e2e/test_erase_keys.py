@@ -16,6 +16,7 @@ from kit.clients import traffic
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.cli import tierd
+from kit.servers import kafka
 from kit.servers.daemon import Daemon, running
 from kit.servers.mirror_daemon import MirrorDaemon
 
@@ -240,3 +241,28 @@ def test_versions_are_purged_and_a_locked_segment_is_reported(tmp_path, capsys, 
         assert search(tmp_path, bucket) == []
         daemon_ops.evict(daemon)
         assert consume(daemon) == kept
+
+
+@pytest.mark.s3
+@pytest.mark.full
+@pytest.mark.kafka
+def test_kafka_opens_the_log_restored_from_an_encrypted_bucket(tmp_path, capsys, monkeypatch, minio_server):
+    bucket, pem = in_s3(minio_server, "erase-encrypted"), tmp_path / "key.pem"
+    assert tierd(capsys, "keys", "add", str(pem)).code == 0
+    encryption = ("--set", f"remote.encryption.key.files={pem}", "--set", "remote.encryption.key.active=key")
+    for name, value in bucket.env.items():
+        monkeypatch.setenv(name, value)
+    with running(tmp_path / "data", bucket.url, *bucket.set_args, *SMALL, *encryption, env=bucket.env) as daemon:
+        daemon_ops.create(daemon, "cards", retention_ms="-1")
+        kept = produce(daemon, 0, 10)
+        produce(daemon, 10, 12, every=1)
+        daemon_ops.copy(daemon, roll=True)
+        kept |= produce(daemon, 12, 20)
+        erase(capsys, daemon)
+        daemon_ops.copy(daemon, roll=True)
+        location = ("--remote", bucket.url, *bucket.set_args, *encryption)
+        restored = tierd(capsys, "restore", "--to", str(tmp_path / "restored"), *location)
+        assert restored.code == 0, restored
+    assert (search_files(tmp_path), len(bucket.glob("cards-*.log"))) == ([], 2)
+    with kafka.opened(tmp_path / "kafka", tmp_path / "restored", ["cards"], {"log.retention.ms": "-1"}) as broker:
+        assert consume(broker) == kept

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.retry import Backoff
 from tierd.base.text import printable
@@ -33,7 +33,8 @@ log = logging.getLogger(__name__)
 
 _BACKOFF = Backoff(1_000, 3_600_000)
 _COMPARE_BACKOFF = Backoff(1_000, 10_000)
-_START_WAIT_S = 10.0
+_START_WAIT_S = 30.0
+_START_ATTEMPTS = 2
 _CLAIM_POLL_S = 1.0
 
 
@@ -135,17 +136,25 @@ class KeyErasures:
 
     async def start(self) -> None:
         """Erase the records that have returned to the local logs, before a client can read them."""
+        for _ in range(_START_ATTEMPTS):
+            try:
+                await self._erase_returned()
+                return
+            except (TierdError, OSError) as error:  # `resume` repeats it
+                log.warning("cannot apply the erasures of keys yet: %s", error)
+                await asyncio.sleep(_CLAIM_POLL_S)
+
+    async def _erase_returned(self) -> None:
+        await self._reopen_outdated()
         try:
-            await self._reopen_outdated()
             if self._tierer is not None and self._tierer.claim.state is ClaimState.HELD:
-                with suppress(TimeoutError, RemoteUnavailable):  # `resume` repeats it
+                with suppress(TimeoutError):
                     await self._compare(_START_WAIT_S)
             if self._is_compared:
                 await self._forget_lost_offsets()
+        finally:
             for topic in sorted({erasure.topic for erasure in self._list_pending()}):
                 await self._local.erase_logs(topic, self._list_erasures(topic))
-        except (TierdError, OSError) as error:
-            log.warning("cannot apply the erasures of keys yet: %s", error)
 
     async def _compare(self, timeout_s: float | None = None) -> None:
         """Merge the bucket's records into the journal, once. What either lacks or has incomplete is repeated."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
+from kit.harnesses.own_tierer import KEYS, REMOTE, TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.reader.catalog.remote_segment import TopicState
@@ -335,45 +335,6 @@ def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path)
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=10_000, report=no_report)
         assert result.outcome is CommandOutcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "unflushed")]
-
-    run_with_tierer(tmp_path, work)
-
-
-def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
-    async def work(harness: TiererHarness) -> None:
-        view = harness.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
-        harness.local.views[view.id] = replace(view, cleaned_to=view.closed[0].next_base)
-        await harness.open(run_identity())
-        result = await harness.copy()
-        assert result.outcome is CommandOutcome.PINNED
-        first = view.closed[0]
-        assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(first.next_base, "uncleaned")]
-        assert result.detail.endswith("for at most 1h after its last append")
-
-    run_with_tierer(tmp_path, work)
-
-
-def test_copy_with_roll_ends_the_wait_for_compaction_of_the_segments_closed_so_far(tmp_path: Path) -> None:
-    async def work(harness: TiererHarness) -> None:
-        view = harness.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
-        later, loop, commands = view.closed[-1].base, asyncio.get_running_loop(), harness.tierer.copy_command
-        harness.local.views[view.id] = replace(
-            view, cleaned_to=0, closed=view.closed[:-1], active_base=later, active_bytes=0
-        )
-        await harness.open(run_identity())
-        plan = await commands.plan_copy(roll=True)
-        assert ([(row.start, row.stop) for row in plan.planned], plan.left) == ([(0, later)], ())
-        assert (await commands.plan_copy()).planned == (), "a dry run must not end the wait"
-
-        def close_more(operation: str, key: str) -> None:
-            loop.call_soon_threadsafe(
-                lambda: harness.local.set(view.id, closed=view.closed, active_base=view.active_base)
-            )
-
-        harness.store.before = close_more
-        result = await commands.copy(wait=True, roll=True, timeout_ms=10_000, report=no_report)
-        assert result.outcome is CommandOutcome.DONE
-        assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "uncleaned")]
 
     run_with_tierer(tmp_path, work)
 

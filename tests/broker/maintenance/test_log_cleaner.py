@@ -31,7 +31,7 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.remote.format.views import Claim, ClaimState, RemotePartition
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.file_names import MAX_OFFSET, Suffix
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -286,7 +286,7 @@ def test_tierer_is_notified_before_and_after_cleaning(tmp_path: Path) -> None:
     assert harness.tier is not None
     end = harness.partitions[0].log.compaction.cleaned_to
     assert harness.tier.notifications == [(True, None), (False, end)]
-    assert not harness.worker.jobs[0].keep_deletes
+    assert harness.worker.jobs[0].keep_deletes_from == MAX_OFFSET
 
 
 def test_partition_without_remote_state_is_cleaned(tmp_path: Path) -> None:
@@ -296,15 +296,14 @@ def test_partition_without_remote_state_is_cleaned(tmp_path: Path) -> None:
     assert len(harness.worker.jobs) == 1
 
 
-def test_uploaded_range_is_not_cleaned_and_tombstones_are_kept(tmp_path: Path) -> None:
+def test_uploaded_range_is_cleaned_and_its_tombstones_are_kept(tmp_path: Path) -> None:
     harness = with_tier(tmp_path, remote(0, 0))
     copied_to = harness.partitions[0].log.closed()[1].base
     assert harness.tier is not None
     harness.tier.remote = remote(0, copied_to)  # An upload finished during the wait.
     harness.drive(lambda: cleaned(harness.partitions[0]))
     [job] = harness.worker.jobs
-    assert job.sources[0].base == copied_to
-    assert job.keep_deletes
+    assert (job.sources[0].base, job.uploaded_to, job.keep_deletes_from) == (0, copied_to, 0)
 
 
 @pytest.mark.parametrize("jump_ms", [0, 365 * 86_400_000])
@@ -312,7 +311,7 @@ def test_clock_jump_keeps_tombstones_and_markers(tmp_path: Path, jump_ms: int) -
     harness = Harness(tmp_path, COMPACTED)
     harness.clock.step_wall(jump_ms)
     harness.drive(lambda: cleaned(harness.partitions[0]))
-    assert [job.keep_deletes for job in harness.worker.jobs] == [jump_ms > 0]
+    assert [job.keep_deletes_from for job in harness.worker.jobs] == [0 if jump_ms else MAX_OFFSET]
 
 
 def test_nothing_is_cleaned_while_the_remote_state_is_unknown(tmp_path: Path) -> None:

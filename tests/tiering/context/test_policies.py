@@ -225,7 +225,6 @@ def test_pause_is_reported_only_if_a_segment_waits() -> None:
 
 
 COMPACTED = settings(cleanup_policy=frozenset({"compact"}), tierd_archive_max_age_ms=7200_000)
-HOUR_MS = 3_600_000
 
 
 def test_nothing_is_uploaded_during_compaction() -> None:
@@ -235,29 +234,9 @@ def test_nothing_is_uploaded_during_compaction() -> None:
     assert plan.waiting.reason == "cleaning"
 
 
-def test_compacted_segment_waits_for_compaction() -> None:
+def test_compacted_segment_does_not_wait_for_compaction() -> None:
     log_view = view(100, 100, settings=COMPACTED, cleaned_to=10)
-    soon = replace(HELD, now_ms=log_view.closed[0].append_ms + HOUR_MS)
-    plan = plan_uploads(log_view, soon)
-    assert [segment.base for segment in plan.segments] == [0]
-    assert plan.waiting is not None
-    assert plan.waiting.reason == "uncleaned"
-    assert plan_uploads(replace(log_view, cleaned_to=20), soon).segments == log_view.closed
-
-
-def test_uncompacted_segment_is_uploaded_after_the_smaller_limit() -> None:
-    log_view = view(100, settings=COMPACTED)
-    closed_ms = log_view.closed[0].append_ms
-    assert plan_uploads(log_view, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS - 1)).segments == ()
-    assert plan_uploads(log_view, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS)).segments == log_view.closed
-    sooner = replace(log_view, settings=replace(COMPACTED, max_compaction_lag_ms=HOUR_MS))
-    assert plan_uploads(sooner, replace(HELD, now_ms=closed_ms + HOUR_MS)).segments == log_view.closed
-    never = replace(log_view, settings=replace(COMPACTED, tierd_archive_max_age_ms=None))
-    assert plan_uploads(never, replace(HELD, now_ms=closed_ms + 1000 * HOUR_MS)).segments == ()
-
-
-def test_delete_topic_does_not_wait_for_compaction() -> None:
-    assert plan_uploads(view(100), HELD).segments
+    assert plan_uploads(log_view, HELD).segments == log_view.closed
 
 
 def copies(*sizes: int) -> list[SegmentView]:

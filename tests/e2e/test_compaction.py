@@ -97,7 +97,7 @@ def test_compacted_topic_shrinks_and_keeps_the_latest_values(tmp_path: Path) -> 
     assert "failed" not in tierd.log.read_text()
 
 
-def test_segments_are_uploaded_after_they_are_cleaned(tmp_path: Path) -> None:
+def test_uploaded_segments_are_compacted_without_a_command(tmp_path: Path) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *QUICK) as tierd:
         create(tierd, "c", **{"tierd.archive.max.age.ms": "3600000"})
         wanted = write(tierd, "c")
@@ -106,13 +106,10 @@ def test_segments_are_uploaded_after_they_are_cleaned(tmp_path: Path) -> None:
         daemon_ops.evict(tierd)
         row = tierd.partition("c")
         assert row["local_start"] == row["copied_to"]
-        messages = read(tierd, "c")
-        assert latest_values(messages) == wanted
-        assert sum(message.offset() < row["local_start"] for message in messages) < RECORDS / 2
+        until(lambda: sum(message.offset() < row["local_start"] for message in read(tierd, "c")) < RECORDS / 2, tierd)
+        assert latest_values(read(tierd, "c")) == wanted
         assert tierd.stop() == 0
-    log_text = tierd.log.read_text()
-    assert "cleaned" in log_text
-    assert "failed" not in log_text
+    assert "failed" not in tierd.log.read_text()
 
 
 def test_committed_offsets_survive_compaction_and_restart(tmp_path: Path) -> None:

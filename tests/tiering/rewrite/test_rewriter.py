@@ -155,9 +155,10 @@ def test_upload_of_an_earlier_release_is_compacted_only_on_request(tmp_path):
     run_with_log(tmp_path, COMPACTED, scenario)
 
 
-def test_quiet_partition_gets_one_segment_a_day(tmp_path):
+@pytest.mark.parametrize("age_days", [5, pytest.param(365, marks=[pytest.mark.full, pytest.mark.timeout(900)])])
+def test_quiet_partition_gets_one_segment_a_day(tmp_path, age_days):
     async def scenario(log):
-        for _ in range(5 * 8):
+        for _ in range(age_days * 8):
             log.put((None, b"value"))
             await log.upload()
             await log.pass_time(3 * HOUR_MS)

@@ -67,7 +67,7 @@ _OF_OTHER_MODES = {
     *("restore.json", "import-staging"),
 }
 """Names in the state directories of watch and archive mode, and of `restore` and `import`."""
-_REMOVED_AT_STARTUP = {"wal-staging"}
+_REMOVED_AT_STARTUP = {"wal-staging", "rewrites"}
 
 
 def _list_parameters():

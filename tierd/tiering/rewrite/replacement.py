@@ -18,7 +18,7 @@ import logging
 import os
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
@@ -222,8 +222,10 @@ class SegmentReplacer:
             return None
 
         async def collect(row: CatalogSegment) -> None:
-            if (found := await self.read(row, partial(check, row))) is not None:
-                skipped.append(found)
+            self._require_running(row.remote.part)
+            with suppress(NotFound):  # the download records the loss, which a dry run must not do
+                if (found := await context.blocking(partial(check, row), Priority.BACKGROUND)) is not None:
+                    skipped.append(found)
 
         await context.bucket.transfers.for_each((row for row in rows if row.remote.size_bytes), collect)
         return sorted(skipped, key=lambda item: item.start)

@@ -24,11 +24,11 @@ _CONNECTORS = {
 }
 
 
-def compile_applications(folder):
+def compile_applications(folder, name="Applications"):
     """Return their class path."""
     class_path = f"{kafka.jars()}/*:{kafka.fetch_additional_jars(_JAVA / 'pom.xml')}/*:{folder}"
     compiler = ["javac", *(f"-J{flag}" for flag in kafka.QUICK_START), "-proc:none"]
-    subprocess.run([*compiler, "-cp", class_path, "-d", folder, _JAVA / "Applications.java"], check=True)
+    subprocess.run([*compiler, "-cp", class_path, "-d", folder, _JAVA / f"{name}.java"], check=True)
     return class_path
 
 

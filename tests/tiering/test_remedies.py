@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tierd.broker.monitoring.status import untiered
 from tierd.remote.format.views import WaitReason
+from tierd.tiering.rewrite.plan import Obstacle
 from tierd.tiering.why import NEXT_STEPS, next_step
 
 ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
@@ -27,7 +28,7 @@ def find_reasons(tree: ast.AST) -> Iterator[str]:
 
 def test_every_reason_has_a_remedy() -> None:
     texts = [text for text in map(Path.read_text, SOURCES) if any(name in text for name in REASON_ARGUMENTS)]
-    reasons = {reason for text in texts for reason in find_reasons(ast.parse(text))} | set(WaitReason)
+    reasons = {reason for text in texts for reason in find_reasons(ast.parse(text))} | {*WaitReason, *Obstacle}
     assert reasons >= {"pinned", "retrying", "untiered", "kept", "due"}, "the search finds known reasons"
     assert reasons <= NEXT_STEPS.keys()
     assert NEXT_STEPS.keys() <= reasons | {"offline"}, "every remedy is used"

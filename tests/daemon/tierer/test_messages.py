@@ -36,6 +36,7 @@ from tierd.reader.inventory.open_notices import OpenNotices
 from tierd.remote.format.claims import ClaimHolder
 from tierd.remote.format.failures import Failure, Operation
 from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettings
+from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure
 from tierd.remote.format.node_reports import CoverageReport, NodeReport, StoppedTopic
 from tierd.remote.format.notices import UnverifiedOffsets, UnverifiedRange, UnverifiedReason
 from tierd.remote.format.views import (
@@ -63,6 +64,7 @@ from tierd.tiering.erase.plan import (
     EraseResult,
     EraseTarget,
     Erasure,
+    KeyEraseResult,
     LocalSegments,
     Remainder,
     RemainderKind,
@@ -91,6 +93,9 @@ from tierd.tiering.interface.options import (
 )
 from tierd.tiering.interface.repairs import Repair, RepairKind
 from tierd.tiering.retention.preview import ChangedLog, ChangePreview, PreviewRow, RemovedRange, RetentionPreview
+from tierd.tiering.rewrite.plan import Obstacle, SkippedRange
+from tierd.tiering.rewrite.report import CompactResult
+from tierd.tiering.rewrite.rewriter import RewriteResult
 from tierd.tiering.sweep.orphans import SweepResult, SweptRow
 from tierd.tiering.why import Explanation
 from tierd.watch.model.excluded_topics import ExcludedTopic
@@ -167,6 +172,19 @@ KAFKA_TOPIC = KafkaTopicSettings(
 )
 REMAINDER = Remainder(kind=RemainderKind.REFUSED, where="t-0", detail="locked", failed=True, until_ms=3)
 SOURCE_TOPIC = SourceTopic(topic="t", topic_id=PART.topic_id, source_topic_id=None, samples=((0, 5, 9),))
+
+REWRITTEN = RewriteResult(
+    name=TopicPartition("orders", 0),
+    skipped=[SkippedRange(start=0, stop=5, size_bytes=9, obstacle=Obstacle.LOCKED, detail="why", until_ms=1)],
+)
+KEY_ERASURE = KeyErasure(
+    erasure_id=PART.topic_id,
+    topic="orders",
+    requested_ms=1,
+    ends=(ErasureEnd(topic_id=PART.topic_id, partition=0, stop=5),),
+    salt="00ff",
+    digests=("ff00",),
+)
 
 
 def samples() -> list[tuple[Any, ...]]:
@@ -301,6 +319,12 @@ def samples() -> list[tuple[Any, ...]]:
         (m.get_excluded_topics(), (ExcludedTopic("t", "internal", "why", None),)),
         (m.get_own_report(), m.Fleet((NODE,), {"orders-0": 1})),
         (m.read_kafka_snapshot(next(iter(KafkaSeries))), b"\x28\xb5"),
+        (m.upload_before_stop(timeout_ms=5), "why"),
+        (m.compact("orders", dry=True), CompactResult(outcome=CommandOutcome.DONE, partitions=(REWRITTEN,))),
+        (m.explain_rewrites(PART), REWRITTEN),
+        (m.read_key_erasures(), (KEY_ERASURE,)),
+        (m.record_key_erasure(KEY_ERASURE), None),
+        (m.erase_keys(KEY_ERASURE, (b"\xff",)), KeyEraseResult(segments={PART: 1}, records={PART: 2})),
         (m.open_watch(), None),
         (m.poll_replicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
         (m.set_tailed_partitions((PART,)),),

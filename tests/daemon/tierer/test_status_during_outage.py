@@ -15,7 +15,8 @@ def test_status_requests_do_not_wait_for_transfer_threads(tmp_path: Path) -> Non
         await harness.open(run_identity())
         routes = []
         rpc = SimpleNamespace(register=lambda *added: routes.extend(added))
-        register_uploader_handlers(SimpleNamespace(health_hooks=[], reconfigure_hooks=[], rpc=rpc), harness.tierer)
+        process = SimpleNamespace(health_hooks=[], reconfigure_hooks=[], rpc=rpc, clock=harness.clock)
+        register_uploader_handlers(process, harness.tierer)
         handlers = {route.name: route.handler for route in routes}
         context, outage_over = harness.tierer.context, threading.Event()
         stuck = asyncio.gather(*(context.blocking(outage_over.wait) for _ in range(context.bucket.transfers.width)))

@@ -134,6 +134,7 @@ def test_watch_mode_forecast_counts_the_snapshots_of_group_offsets() -> None:
 
 def count_per_upload(operation: str, **settings: int) -> list[float]:
     """Return the requests per upload in months 1 and 12, for 300 partitions that upload every minute."""
+    settings = {"tierd_merge_enable": False, **settings}
     partition = replace(PARTITION, settings=replace(NO_TIME_ROLL, tierd_archive_max_age_ms=60_000, **settings))
     months = forecast_costs(PRICES, REMOTE, [partition] * 300, ASSUMED)["months"]
     return [month["requests"].get(operation, 0) / (300 * 43_200) for month in months]
@@ -144,6 +145,11 @@ def test_daily_listings_grow_until_retention_applies() -> None:
     assert last - first == pytest.approx(11 * 3 / 1000 * 30, rel=0.01)
     first, last = count_per_upload("ListObjectsV2", retention_ms=DAY_MS)
     assert last == pytest.approx(first, rel=0.01)
+
+
+def test_merging_keeps_the_daily_listings_from_growing() -> None:
+    first, last = count_per_upload("ListObjectsV2", tierd_merge_enable=True)
+    assert last == pytest.approx(first, rel=0.02)
 
 
 def test_expiry_costs_requests_only_once_it_begins() -> None:

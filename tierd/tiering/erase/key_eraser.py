@@ -13,7 +13,7 @@ from functools import partial
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, subtract
-from tierd.base.text import counted, printable
+from tierd.base.text import counted, format_topic_command, printable
 from tierd.reader.catalog.lost_segments import is_only_copy
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
 from tierd.reader.catalog.segment_queries import MAX_OFFSET
@@ -185,8 +185,8 @@ class KeyEraser:
         if expired:
             await self._erase_expired(run, max(row.remote.next_base for row in expired))
         if kept := [row for row in found if row not in expired]:
-            name = EraseTarget(run.erasure.topic, part.topic_id)
-            remedy = f"`tierd erase {name}`" if view is None else "`tierd erase --before`"
+            command = format_topic_command("erase", str(EraseTarget(run.erasure.topic, part.topic_id)))
+            remedy = command if view is None else "`tierd erase --before`"
             offsets = describe_offsets(kept[0].remote.base, kept[-1].remote.next_base)
             run.add_remainder(f"{offsets} have the keys, but are in no log that tierd writes; erase them with {remedy}")
 

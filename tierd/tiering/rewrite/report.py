@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.text import counted
+from tierd.base.text import counted, format_topic_command
 from tierd.status.text import size
 from tierd.storage.view import PartitionView
 from tierd.tiering.context.tierer_context import TiererContext
@@ -123,8 +123,8 @@ class RewriteReports:
         for topic in sorted(sizes):
             yield (
                 f"topic {topic} keeps the history that an earlier release uploaded to "
-                f"{counted(partitions[topic], 'partition')}; `tierd compact {topic}` removes the superseded records "
-                f"from it, which saves up to {size(sizes[topic])}"
+                f"{counted(partitions[topic], 'partition')}; {format_topic_command('compact', topic)} removes the "
+                f"superseded records from it, which saves up to {size(sizes[topic])}"
             )
 
     def _list_earlier(self, view: PartitionView) -> list[SkippedRange]:

@@ -211,6 +211,20 @@ def test_invalid_keys_are_refused_without_being_shown(tmp_path, capsys, words):
     assert (ended.code, "secret" in ended.err, "key" in ended.err) == (2, False, True)
 
 
+@pytest.mark.parametrize(
+    ("content", "why"),
+    [
+        ("secret\n".encode("utf-16"), "it is not UTF-8"),
+        ("secret\n".encode("utf-16-le"), "line 1 of"),
+        (b"first\nsecret \n", "line 2 of"),
+    ],
+)
+def test_keys_file_that_would_erase_other_keys_than_meant_is_refused(tmp_path, capsys, content, why):
+    (file := tmp_path / "keys").write_bytes(content)
+    ended = tierd(capsys, "erase", "cards", "--yes", "--keys-file", str(file), "--data", str(tmp_path))
+    assert (ended.code, "secret" in ended.err, why in ended.err) == (2, False, True)
+
+
 @pytest.mark.s3
 @pytest.mark.full
 def test_versions_are_purged_and_a_locked_segment_is_reported(tmp_path, capsys, minio_server):

@@ -1,11 +1,13 @@
 """`tierd erase`: makes a running daemon delete a topic's records from every place in which tierd keeps them."""
 
 import os
+import re
 import sys
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, BinaryIO
+from pathlib import Path
+from typing import Any
 
 import click
 
@@ -13,10 +15,11 @@ from tierd.base.clock import format_utc
 from tierd.base.errors import Exit, UsageError
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
-from tierd.cli.common.options import dry_run_option, json_option, location_options, yes_option
+from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option, location_options, yes_option
 from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import TimeType
 from tierd.config.command_line import CommandLineOptions
+from tierd.config.input_files import read_input_file
 from tierd.config.load import load
 from tierd.status.text import format_lock, size
 from tierd.tiering.erase.plan import RemainderKind, TopicLiveness
@@ -25,6 +28,7 @@ _MAX_LINE_CHARS = 2_000
 _MAX_KEYS = 100_000
 _MAX_KEY_BYTES = 5 * 1024 * 1024
 """For all keys of one command, which are sent in one request."""
+_WRITE_BASE64 = "write such a key as base64:BASE64"
 
 
 @click.command("erase", epilog="Example: tierd erase orders --before 30d --data data --dry-run")
@@ -42,9 +46,9 @@ _MAX_KEY_BYTES = 5 * 1024 * 1024
     "--keys-file",
     "files",
     metavar="FILE",
-    type=click.File("rb"),
+    type=READABLE_PATH,
     multiple=True,
-    help="Like --key, for each line of FILE, or of standard input if it is -. Write a binary key as base64:BASE64.",
+    help="Like --key, for each line of FILE. Write a binary key as base64:BASE64.",
 )
 @yes_option
 @location_options
@@ -57,7 +61,7 @@ def erase(
     before_ms: int | None,
     texts: tuple[str, ...],
     encoded: tuple[str, ...],
-    files: tuple[BinaryIO, ...],
+    files: tuple[Path, ...],
     yes: bool,
     dry_run: bool,
     as_json: bool,
@@ -103,17 +107,10 @@ def erase(
     return reply.exit
 
 
-def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[BinaryIO]) -> list[bytes]:
+def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[Path]) -> list[bytes]:
     """Return the distinct keys. No message quotes one, because it may be logged."""
-    keys = [*map(os.fsencode, texts), *(_decode_key(os.fsencode(text), "a value of --key-base64") for text in encoded)]
-    for file in files:
-        if len(content := file.read(2 * _MAX_KEY_BYTES + 1)) > 2 * _MAX_KEY_BYTES:
-            raise UsageError(f"--keys-file is larger than {size(2 * _MAX_KEY_BYTES)}; split it")
-        for number, line in enumerate(content.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
-            if line.startswith(b"base64:"):
-                keys.append(_decode_key(line.removeprefix(b"base64:"), f"line {number} of --keys-file"))
-            elif line:
-                keys.append(line)
+    keys = [*map(os.fsencode, texts), *(_decode_key(text, "a value of --key-base64") for text in encoded)]
+    keys += (key for file in files for key in _read_keys(file))
     keys = list(dict.fromkeys(keys))
     if not keys:
         raise UsageError("--keys-file has no keys")
@@ -122,9 +119,26 @@ def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[
     return keys
 
 
-def _decode_key(encoded: bytes, where: str) -> bytes:
+def _read_keys(file: Path) -> Iterator[bytes]:
     try:
-        return b64decode(encoded.rstrip(b"=").replace(b"-", b"+").replace(b"_", b"/"), validate=True, padded=False)
+        text = read_input_file(file, 2 * _MAX_KEY_BYTES).decode("utf-8-sig")
+    except OSError as error:
+        raise UsageError(f"cannot read the keys from {file}: {error.strerror}") from error
+    except UnicodeDecodeError:
+        raise UsageError(f"cannot read the keys from {file}: it is not UTF-8; {_WRITE_BASE64}") from None
+    for number, line in enumerate(re.split(r"\r\n?|\n", text), 1):
+        where = f"line {number} of {file}"
+        if line.startswith("base64:"):
+            yield _decode_key(line.removeprefix("base64:").strip(), where)
+        elif line != line.strip() or "\0" in line:
+            raise UsageError(f"{where} has a NUL, or whitespace at an end; remove it, or {_WRITE_BASE64}")
+        elif line:
+            yield line.encode()
+
+
+def _decode_key(encoded: str, where: str) -> bytes:
+    try:
+        return b64decode(encoded.rstrip("=").replace("-", "+").replace("_", "/"), validate=True, padded=False)
     except ValueError:
         raise UsageError(f"{where} is not base64") from None
 

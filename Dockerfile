@@ -1,5 +1,5 @@
-# docs/setup/service.md describes this image. BASE can be any Debian 13 with Python 3.15.
-ARG BASE=python:3.15-slim-trixie
+# docs/setup/service.md describes this image. BASE can be any Debian 13 with Python 3.14.
+ARG BASE=python:3.14-slim-trixie
 
 FROM $BASE AS build
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates gcc libc6-dev

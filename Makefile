@@ -102,7 +102,7 @@ $(TEST): REQUIREMENT := .[test]
 $(DEV): REQUIREMENT := .[dev]
 $(DEV): INCLUDED := $(TEST)
 $(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(COMPILED:=.py) tierd/native/libc.pxd
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "tierd needs Python 3.15 or newer: make PYTHON=...")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "tierd needs Python 3.14 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
 	rm -f $(BINARIES)
 	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -c $(CONSTRAINTS) -e '$(REQUIREMENT)'

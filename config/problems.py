@@ -3,12 +3,14 @@
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from pydantic import BaseModel, ConfigDict, GetCoreSchemaHandler
-lazy from pydantic_core import CoreSchema, core_schema
 
 from tierd.base.text import printable
+
+if TYPE_CHECKING:
+    from pydantic_core import CoreSchema
 
 _MAX_CHARS = 500
 _MAX_PROBLEMS = 100
@@ -155,6 +157,8 @@ class Setting:
     doc: str
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        from pydantic_core import core_schema
+
         return core_schema.no_info_plain_validator_function(self._read)
 
     def _read(self, raw: object) -> object:

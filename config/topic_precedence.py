@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import cached_property
+from types import MappingProxyType
 from typing import Any
 
 from tierd.config.cleanup_policy import SourcePolicy
@@ -30,7 +31,7 @@ from tierd.config.value_types import LONG_MAX
 COMPACTED_INTERNAL_TOPICS = frozenset({OFFSETS_TOPIC, TRANSACTIONS_TOPIC, "__share_group_state"})
 LOCAL_ONLY_TOPICS = COMPACTED_INTERNAL_TOPICS | {"__remote_log_metadata", "__cluster_metadata"}
 
-ADOPTED: Mapping[str, str] = frozendict(
+ADOPTED: Mapping[str, str] = MappingProxyType(
     {
         "cleanup.policy": "delete",
         "local.retention.bytes": "-1",
@@ -42,7 +43,7 @@ ADOPTED: Mapping[str, str] = frozendict(
 )
 """The settings of a topic found in a Kafka log directory: nothing is deleted. The age limit for uploads applies."""
 
-_MIRROR_DEFAULTS: Mapping[str, str] = frozendict(
+_MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
     {
         "file.delete.delay.ms": "5000",
         "local.retention.bytes": str(128 * MIB),
@@ -52,11 +53,11 @@ _MIRROR_DEFAULTS: Mapping[str, str] = frozendict(
     }
 )
 """A mirror keeps only a short tail of each partition on its disk, and fetches it again after a power failure."""
-_WATCH_DEFAULTS: Mapping[str, str] = frozendict({"tierd.archive.max.age.ms": "300000"})
+_WATCH_DEFAULTS: Mapping[str, str] = MappingProxyType({"tierd.archive.max.age.ms": "300000"})
 """Watch mode has no write-ahead log, so the archive age is what is lost with the cluster."""
-MIRROR_FORCED: Mapping[str, str] = frozendict({"cleanup.policy": "delete", "remote.storage.enable": "true"})
+MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
-_NO_OVERRIDES: Mapping[str, str] = frozendict()
+_NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
 _SCHEMAS_MAX_AGE_MS = 10_000
 
 
@@ -284,7 +285,7 @@ class TopicDefaults:
 
 
 _BUILT_IN = TopicSettings()
-_INTERNAL: Mapping[str, str] = frozendict(
+_INTERNAL: Mapping[str, str] = MappingProxyType(
     {
         "cleanup.policy": "compact",
         "compression.type": "producer",

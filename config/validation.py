@@ -16,7 +16,6 @@ from tierd.config.modes import mode_of
 from tierd.config.problems import Refusal, SettingProblem, quote_value, with_variable
 from tierd.config.units import show_bytes
 from tierd.config.urls import parse_http_url
-lazy from tierd.config.warnings import check_endpoint, find_protocol_conflicts
 
 _HTTP_PORT = 80
 
@@ -47,6 +46,8 @@ def _check_proxy(proxy: str) -> Iterator[SettingProblem]:
 
 
 def _check_sse(s3: S3) -> Iterator[SettingProblem]:
+    from tierd.config.warnings import check_endpoint
+
     sse = s3.sse
     if sse.mode == CUSTOMER and sse.customer_key_file is None:
         yield SettingProblem("remote.s3.sse.customer.key.file", None, "required with remote.s3.sse.mode=customer")
@@ -68,6 +69,8 @@ def is_cleartext(endpoint: str) -> bool:
 
 
 def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
+    from tierd.config.warnings import check_endpoint, find_protocol_conflicts
+
     listener = settings.listener
     yield from _check_listeners(settings)
     yield from find_protocol_conflicts(settings)

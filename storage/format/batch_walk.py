@@ -83,7 +83,7 @@ class _Int64s:
     def finish(self) -> bytes:
         self.view = None
         self.buffer.resize(8 * self.size)
-        return self.buffer.take_bytes()
+        return bytes(self.buffer)
 
     def split(self, count: int) -> list[array[int]]:
         """Return the columns, if the numbers are rows of *count* fields."""

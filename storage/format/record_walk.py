@@ -492,7 +492,7 @@ class _Output:
     def finish(self) -> bytes:
         self.int8s = self.int32s = self.int64s = None
         self.buffer.resize(self.size_bytes)
-        return self.buffer.take_bytes()
+        return bytes(self.buffer)
 
 
 @cython.final

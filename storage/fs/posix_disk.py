@@ -10,7 +10,6 @@ from pathlib import Path
 from tierd.base.errors import DiskFull
 from tierd.base.files import Disk, FsyncErrors, fsync_each, path_exists
 from tierd.storage.fs.disk_space import measure_disk_space
-lazy from tierd.storage.fs import group_fsync
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -107,6 +106,8 @@ class PosixDisk:
 
         It does not use `syncfs`, which waits for other programs' data and reports no errors before Linux 5.8.
         """
+        from tierd.storage.fs import group_fsync
+
         if not group_fsync.IS_AVAILABLE:
             return fsync_each(self, paths)
         return {path: _create_error(path, code) for path, code in group_fsync.fsync_files(paths).items()}

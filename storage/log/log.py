@@ -50,7 +50,6 @@ from tierd.storage.view import (
     SegmentView,
     TimestampOffset,
 )
-lazy from tierd.storage.log.log_integrity import LogIntegrity
 
 log = logging.getLogger(__name__)
 
@@ -118,6 +117,8 @@ class Log:
         self, context: LogContext, name: TopicPartition, topic_id: Uuid, directory: Path, settings: TopicSettings,
         loaded: LoadedLog,
     ) -> None:  # fmt: skip
+        from tierd.storage.log.log_integrity import LogIntegrity
+
         self._context = context
         self.name = name
         self.topic_id = topic_id

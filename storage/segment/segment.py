@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
@@ -31,7 +32,9 @@ from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.sparse_index import IndexBuilder, OffsetEntries, TimeEntries, preallocated_index_bytes
 from tierd.storage.view import AbortedTxn, SegmentView
-lazy from tierd.storage.format.batch_walk import IndexedRun
+
+if TYPE_CHECKING:
+    from tierd.storage.format.batch_walk import IndexedRun
 
 _MAX_HINTS = 64
 

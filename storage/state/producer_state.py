@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
 from tierd.base.files import Disk, write_atomically
@@ -19,7 +20,9 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.file_names import snapshot_file
 from tierd.storage.format.indexes import AbortedEntry
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
-lazy from tierd.storage.state.quarantine import Quarantine
+
+if TYPE_CHECKING:
+    from tierd.storage.state.quarantine import Quarantine
 
 RETAINED_BATCHES = 5
 """The number of batches per producer kept for duplicate detection: a client's maximum of in-flight requests."""

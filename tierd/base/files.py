@@ -5,7 +5,6 @@ from collections.abc import Buffer, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import BinaryIO, Protocol
-lazy import ctypes
 
 from tierd.base.errors import DiskFull
 
@@ -48,6 +47,8 @@ def _read_mode(path: Path) -> int | None:
 
 def open_memory_file() -> BinaryIO:
     """Return an unnamed file that is never on a disk. conda's Python lacks `os.memfd_create`, so this calls libc."""
+    import ctypes
+
     fd = ctypes.CDLL(None, use_errno=True).memfd_create(b"tierd", _CLOSE_ON_EXEC)
     if fd < 0:
         raise OSError(ctypes.get_errno(), "cannot create a file in memory")

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Sequence
 from difflib import get_close_matches
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
-lazy from click.shell_completion import CompletionItem
 
 from tierd import __version__
 from tierd.base import log_output
@@ -21,7 +21,9 @@ from tierd.base.errors import Exit, TierdError, exit_code_for
 from tierd.base.garbage_collection import loading_modules
 from tierd.cli.common.control_client import RequestFailed
 from tierd.config.input_files import advise_on_denied_access
-lazy from tierd.base.text import printable
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 log = logging.getLogger(__name__)
 
@@ -131,6 +133,8 @@ class LazyCommandGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete a command or an option. Unlike click's own method, this imports no command."""
+        from click.shell_completion import CompletionItem
+
         found = [CompletionItem(name, help=text) for name, text in COMMANDS.items() if name.startswith(incomplete)]
         return found + click.Command.shell_complete(self, ctx, incomplete)
 
@@ -193,6 +197,8 @@ def run(arguments: Sequence[str]) -> int:
 def _describe_os_error(error: OSError) -> str:
     if not isinstance(error, PermissionError) or not isinstance(error.filename, str | Path):
         return str(error)
+    from tierd.base.text import printable
+
     path = Path(error.filename)
     return printable(f"cannot access {path}: {error.strerror}; {advise_on_denied_access(path)}")
 

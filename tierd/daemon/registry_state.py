@@ -5,6 +5,7 @@ import os
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.files import path_exists
@@ -14,7 +15,9 @@ from tierd.config.model import MIRROR, OWN
 from tierd.config.modes import MIRROR_OPTIONS, describe_mode
 from tierd.remote.format.claims import ClaimHolder
 from tierd.storage.logdir.log_directory import LogDirectory
-lazy from tierd.tiering.interface.options import RunIdentity
+
+if TYPE_CHECKING:
+    from tierd.tiering.interface.options import RunIdentity
 
 _REMOTE, _NO_REMOTE = "remote.url", ""
 _HOLDER = "holder"
@@ -204,6 +207,8 @@ def new_identity(directory_id: Uuid, inode: int) -> RunIdentity:
 
     The host name substitutes for a missing machine id, as in containers.
     """
+    from tierd.tiering.interface.options import RunIdentity
+
     host = socket.gethostname()
     holder = ClaimHolder(directory_id=str(directory_id), machine_id=_read_machine_id() or host, inode=inode)
     return RunIdentity(holder=holder, host=host, incarnation=Uuid(os.urandom(ID_BYTES)))

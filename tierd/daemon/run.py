@@ -49,7 +49,6 @@ from tierd.storage.fs.disk_failure import MonitoredDisk, StateDirectoryHealth
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.segment.index_rebuild import LoadCancelled
 from tierd.watch.model.excluded_topics import ExclusionLog
-lazy from tierd.daemon.startup.refusal_advice import complete_advice
 
 if TYPE_CHECKING:
     from tierd.daemon.http.server import HttpServer
@@ -135,6 +134,8 @@ class _Daemon:
         except WrongStartOptions as refusal:
             if not mode_of(self._settings).owns_logs:
                 raise
+            from tierd.daemon.startup.refusal_advice import complete_advice
+
             raise await asyncio.to_thread(complete_advice, refusal, self._storage) from None
         finally:
             await loop.run_in_executor(None, lambda: self._storage.close(clean=clean))

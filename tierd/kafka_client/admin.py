@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import confluent_kafka
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -34,7 +34,9 @@ from tierd.kafka_client.client_properties import normalize_properties, redact
 from tierd.kafka_client.java_login import JAAS, OAUTH
 from tierd.kafka_client.tls import TlsConfig, is_tls_property, load_broker_tls, load_token_endpoint_tls
 from tierd.kafka_client.tokens import TokenUnavailable, create_token_cache, is_token_login
-lazy from tierd.kafka_client.offset_query_client import OffsetQueryClient, OffsetResults
+
+if TYPE_CHECKING:
+    from tierd.kafka_client.offset_query_client import OffsetQueryClient, OffsetResults
 
 log = logging.getLogger(__name__)
 
@@ -263,6 +265,8 @@ class KafkaAdmin:
 
     def _open_offset_client(self) -> OffsetQueryClient | None:
         """Return None if only librdkafka can connect with the properties."""
+        from tierd.kafka_client.offset_query_client import OffsetQueryClient
+
         with self._opening:
             self._apply_changed_properties()
             try:

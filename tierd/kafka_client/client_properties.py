@@ -10,9 +10,7 @@ from contextlib import contextmanager
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
-
-lazy from confluent_kafka import Consumer, KafkaException, Producer
+from typing import TYPE_CHECKING, Final
 
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties, trim
@@ -21,7 +19,9 @@ from tierd.config.input_files import MAX_PROPERTIES_BYTES, read_input_file, read
 from tierd.config.kafka_properties import PROVIDERS, KafkaProperties, UnresolvedVariable
 from tierd.config.source_cluster import is_confidential
 from tierd.kafka_client.java_login import JAAS, OAUTH, convert_login, is_complete_jaas
-lazy from tierd.config.modes import KafkaSource
+
+if TYPE_CHECKING:
+    from tierd.config.modes import KafkaSource
 
 log = logging.getLogger(__name__)
 
@@ -239,6 +239,8 @@ def _select_accepted(tuning: dict[str, str]) -> dict[str, str]:
 
 def _is_accepted(tuning: Mapping[str, str]) -> bool:
     """Try *tuning* on clients without brokers, because the names and ranges depend on librdkafka's version."""
+    from confluent_kafka import Consumer, KafkaException, Producer
+
     try:
         Producer({**tuning, **_TRIAL_PRODUCER})
         Consumer({**tuning, **_TRIAL_CONSUMER}).close()

@@ -8,7 +8,7 @@ import asyncio
 import json
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
@@ -19,7 +19,9 @@ from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest,
 from tierd.protocol.codes import ApiKey, ErrorCode
 from tierd.remote.format.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.format.kafka_snapshots import ReadState, UserRow
-lazy from tierd.kafka_client.cluster_connections import KioClient
+
+if TYPE_CHECKING:
+    from tierd.kafka_client.cluster_connections import KioClient
 
 AccessResponses = Mapping[str, Sequence[Any] | RequestFailed]
 """The rows of each table of a `KafkaAccessFile`."""
@@ -216,6 +218,8 @@ class ClusterRequests:
         return asyncio.run(connect_and_work(self._open()))
 
     def _open(self) -> KioClient:
+        from tierd.kafka_client.cluster_connections import KioClient
+
         try:
             self._client = self._client or KioClient(self._properties, self._timeout_s)
         except UnsupportedProperty as error:

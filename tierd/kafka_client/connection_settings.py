@@ -18,7 +18,6 @@ from tierd.kafka_client.source_cluster import AuthenticationFailed
 from tierd.kafka_client.tls import TlsReloader, is_tls_property, load_broker_tls
 from tierd.kafka_client.tokens import TokenCache, create_token_cache, is_oidc_property
 from tierd.protocol.codes import BadFrame
-lazy from tierd.kafka_client.tokens import TIMEOUT_S
 
 # --- The client's side of PLAIN (RFC 4616), SCRAM (RFC 5802) and OAUTHBEARER (RFC 7628).
 _HASHES: Final = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
@@ -132,6 +131,8 @@ class ConnectionSettings:
     def prepare(self) -> None:
         """Block until the first OAUTHBEARER token has been obtained, if one is needed. Raises TokenUnavailable."""
         if isinstance(self.login, TokenLogin):
+            from tierd.kafka_client.tokens import TIMEOUT_S
+
             self.login.tokens.get(TIMEOUT_S + 1)
 
     def redact(self, text: str) -> str:

@@ -12,7 +12,6 @@ from tierd.kafka_client.source_cluster import (
     SourceCluster,
     SourcePartition,
 )
-lazy from tierd.kafka_client.batch_client import BatchClient
 
 _SAMPLE_BYTES = 64 * 1024
 
@@ -33,6 +32,8 @@ def survey_source(
     properties: Mapping[str, str], is_selected: Callable[[str], bool], *, sample: bool
 ) -> dict[str, TopicSurvey]:
     """Return the selected topics by name. Blocks. Raises RequestFailed or UsageError."""
+
+    from tierd.kafka_client.batch_client import BatchClient
 
     async def run() -> dict[str, TopicSurvey]:
         with closing(BatchClient({**properties, "client.rack": ""})) as cluster:  # only leaders are asked

@@ -14,20 +14,16 @@ from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import UsageError
 from tierd.base.files import match_paths, open_memory_file
 from tierd.base.text import printable
 from tierd.kafka_client.client_properties import explain_invalid, read_named_file
 from tierd.kafka_client.pem import CERTIFICATE, Block, format_pem, parse_pem, read_names
-lazy from tierd.kafka_client.key_stores import (
-    KeyEntry,
-    decrypt_pkcs8,
-    is_authority,
-    load_certificate,
-    read_key_entries,
-    read_trusted_certificates,
-)
+
+if TYPE_CHECKING:
+    from tierd.kafka_client.key_stores import KeyEntry
 
 log = logging.getLogger(__name__)
 
@@ -278,11 +274,15 @@ def _read_pem(properties: Mapping[str, str], kind: str, label: str) -> list[Bloc
 def _decrypt(key: Block, password: str) -> Block:
     if key.label != f"ENCRYPTED {_KEY}":
         return key
+    from tierd.kafka_client.key_stores import decrypt_pkcs8
+
     decrypted = decrypt_pkcs8(key.content, password)
     return key if decrypted is None else Block(_KEY, decrypted)
 
 
 def _read_keystore(raw: bytes, properties: Mapping[str, str], anchors: Sequence[Block]) -> list[Block]:
+    from tierd.kafka_client.key_stores import read_key_entries
+
     entries = read_key_entries(raw, properties.get("ssl.keystore.password"), properties.get("ssl.key.password"))
     if not entries:
         log.warning("%s has no private key, so no client certificate is used", printable(properties[_KEYSTORE]))
@@ -293,6 +293,8 @@ def _read_keystore(raw: bytes, properties: Mapping[str, str], anchors: Sequence[
 
 def _choose_entry(entries: Sequence[KeyEntry], anchors: Sequence[Block]) -> KeyEntry:
     """Java chooses by the CAs that the broker names in the handshake, but both libraries need the key before that."""
+    from tierd.kafka_client.key_stores import load_certificate
+
     trusted = {read_names(block.content).subject for block in anchors if block.label == CERTIFICATE}
 
     def rank(entry: KeyEntry) -> tuple[bool, bool, bool]:
@@ -371,6 +373,8 @@ def _read_truststore(file: Path, properties: Mapping[str, str]) -> list[Block]:
         return [] if "ssl.ca.location" in properties else _require_certificates(blocks)
     if "ssl.ca.pem" in properties:
         return []
+    from tierd.kafka_client.key_stores import read_trusted_certificates
+
     certificates = read_trusted_certificates(raw, properties.get("ssl.truststore.password"))
     return _require_certificates([Block(CERTIFICATE, certificate) for certificate in certificates])
 
@@ -405,6 +409,8 @@ def require_authority(anchors: Sequence[Block]) -> None:
         names = (read_names(block.content) for block in anchors)
         if not anchors or any(name.issuer == name.subject for name in names):
             return
+        from tierd.kafka_client.key_stores import is_authority, load_certificate
+
         certificates = [load_certificate(block.content) for block in anchors]
         if not any(map(is_authority, certificates)):
             raise UsageError(

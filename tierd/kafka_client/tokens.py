@@ -12,26 +12,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.parse import urlencode
-lazy from http.client import HTTPException
-lazy from urllib.request import Request, urlopen
-
-lazy import jwt
-lazy from botocore.auth import SigV4QueryAuth
-lazy from botocore.awsrequest import AWSRequest
-lazy from botocore.config import Config
-lazy from botocore.credentials import (
-    AssumeRoleCredentialFetcher,
-    DeferredRefreshableCredentials,
-    RefreshableCredentials,
-)
-lazy from botocore.exceptions import BotoCoreError, ClientError
-lazy from botocore.session import Session
 
 from tierd.base.errors import TierdError
 from tierd.base.text import printable
 from tierd.kafka_client.java_login import JAAS, OAUTH, has_client_credentials, parse_jaas
 from tierd.kafka_client.tls import load_token_endpoint_tls
-lazy from tierd.remote.stores.s3.credentials import CredentialChain
 
 log = logging.getLogger(__name__)
 
@@ -159,6 +144,8 @@ class OidcClient:
 
     def fetch(self) -> Token:
         """Blocks. Raises TokenUnavailable, which never quotes more of a response than its error code."""
+        import jwt
+
         requested_at_s = time.time()
         try:
             document = json.loads(self._post())
@@ -172,6 +159,9 @@ class OidcClient:
             raise TokenUnavailable(f"{_FAILED}: the response is not an access token with an expiry") from None
 
     def _post(self) -> bytes:
+        from http.client import HTTPException
+        from urllib.request import Request, urlopen
+
         client_id, secret, scope, audience, url = (
             self._properties.get(OAUTH + name, "")
             for name in ("client.id", "client.secret", "scope", "audience", "token.endpoint.url")
@@ -227,6 +217,9 @@ class IamSigner:
         failure = self._renew_keys()
         if self._keys is None:
             raise TokenUnavailable(f"cannot sign MSK's IAM login: {failure}")
+        from botocore.auth import SigV4QueryAuth
+        from botocore.awsrequest import AWSRequest
+
         if failure is not None and not self._is_failing:
             log.warning("cannot obtain new credentials for MSK's IAM login, keeping the previous ones: %s", failure)
         self._is_failing = failure is not None
@@ -239,6 +232,8 @@ class IamSigner:
     def _renew_keys(self) -> str | None:
         """Return why the keys are not current, or None."""
         try:
+            from botocore.credentials import RefreshableCredentials
+
             # Renewable credentials keep their role session name. MSK refuses a new one in a re-authentication.
             if not isinstance(self._credentials, RefreshableCredentials):
                 self._credentials = self._load_credentials()
@@ -246,16 +241,24 @@ class IamSigner:
             if isinstance(self._credentials, RefreshableCredentials) and self._credentials.refresh_needed(0):
                 raise TokenUnavailable("the AWS credentials have expired")  # botocore hides a failed refresh
         except Exception as error:  # noqa: BLE001 (each source of credentials has errors of its own)
+            from botocore.exceptions import BotoCoreError, ClientError
+
             self._credentials = None
             is_safe = isinstance(error, BotoCoreError | ClientError | TierdError | OSError)
             return printable(str(error), 400) if is_safe else type(error).__name__
         return None
 
     def _load_credentials(self) -> Any:
+        from botocore.session import Session
+
         options, profile = self._options, self._options.get("awsProfileName")
         self._region = self._region or Session(profile=profile).get_config_variable("region")
         if not self._region:
             raise TokenUnavailable("the broker's host name has no region; set AWS_REGION")
+        from botocore.config import Config
+
+        from tierd.remote.stores.s3.credentials import CredentialChain
+
         region = options.get("awsStsRegion", self._region)
         transport = Config(region, connect_timeout=_TIMEOUT_S, read_timeout=_TIMEOUT_S, retries={"max_attempts": 0})
         chain = CredentialChain(profile, region, transport, None, 1000 * _TIMEOUT_S)
@@ -263,6 +266,8 @@ class IamSigner:
             raise TokenUnavailable(f"no AWS credentials were found; attach a role, or set awsProfileName in {JAAS}")
         if "awsRoleArn" not in options:
             return credentials
+        from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
+
         arguments = {"RoleSessionName": options.get("awsRoleSessionName", "tierd")}
         if "awsRoleExternalId" in options:
             arguments["ExternalId"] = options["awsRoleExternalId"]

@@ -10,7 +10,6 @@ Rules for these modules:
 - Where Python has no fast way to copy or compare bytes, an `if cython.compiled` block calls a function of `libc.pxd`,
   after the length has been checked. A few loops over bytes check their whole range first, and then use pointers.
 - A C function needs `exceptval`. Otherwise each call is followed by a slow check for an exception.
-- `bytearray.take_bytes(n)` copies the bytes after those, so shrink the array first.
 - Cython reads `except A, B:` as Python 2 did, so several exceptions need a constant.
 - Compiled code does not let other threads run, so a long loop releases the GIL.
 - A function is compiled only into the loops of its own module, which is why those loops are next to their cursor.

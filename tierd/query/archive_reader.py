@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from functools import partial
 from itertools import islice, takewhile
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tierd.base.errors import (
@@ -79,7 +80,7 @@ class ArchiveReader:
         scan_options: ScanOptions = DEFAULT_OPTIONS,
         read_depth: ScanDepth | None = FOR_READING,
         listing_depth: ScanDepth | None = FOR_LISTING,
-        cuts: Mapping[PartitionId, PartitionCut] = frozendict(),
+        cuts: Mapping[PartitionId, PartitionCut] = MappingProxyType({}),
         wal: WalSource | None = None,
     ) -> None:
         """A depth of None scans completely. Each read looks up in *cuts* where it must end those partitions.
@@ -172,10 +173,10 @@ class ArchiveReader:
         self,
         name: str,
         selection: Selection,
-        resume_at: Mapping[int, int] = frozendict(),
+        resume_at: Mapping[int, int] = MappingProxyType({}),
         *,
         decoder: FieldDecoder | None = None,
-        epochs: Mapping[int, ResumeEpoch] = frozendict(),
+        epochs: Mapping[int, ResumeEpoch] = MappingProxyType({}),
         bounds: StateBounds | None = None,
         skipped: Sequence[MissingRecords] = (),
         is_sequential: bool = False,

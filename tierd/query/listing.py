@@ -41,7 +41,6 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.remote.wrappers.overlay import find_local_file
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
-lazy from tierd.remote.stores.as_of.head_view import find_erasure
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +284,8 @@ def list_erasures(inventory: BucketInventory) -> list[RecordedErasure]:
 
     Raises CorruptFile for a page, and RemoteUnavailable.
     """
+    from tierd.remote.stores.as_of.head_view import find_erasure
+
     bucket = inventory.bucket
     keys, reader = bucket.keys, as_version_reader(bucket.store)
     assert reader is not None

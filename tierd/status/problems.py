@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import TopicPartition
@@ -14,7 +14,9 @@ from tierd.base.text import counted, format_topic_command
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import Refusal
 from tierd.remote.format.failures import Failure, Operation, describe_place
-lazy from tierd.status.document import ProblemRow
+
+if TYPE_CHECKING:
+    from tierd.status.document import ProblemRow
 
 
 class ProblemKind(StrEnum):

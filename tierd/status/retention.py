@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from tierd.base.text import counted, list_some
 from tierd.config.state_files import CLOCK
@@ -10,7 +11,9 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import spell_ms
 from tierd.status.document import Row
 from tierd.status.text import age, format_time, size
-lazy from tierd.base.clock_guard import ClockVerdict
+
+if TYPE_CHECKING:
+    from tierd.base.clock_guard import ClockVerdict
 
 # --- Describes why deletions by time are suspended or delayed.
 _PLAUSIBLE_DOWNTIME_MS = 7 * DAY_MS

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby, takewhile
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
@@ -38,7 +39,9 @@ from tierd.tiering.interface.command_results import (
     ProgressCallback,
     result_if_unclaimed,
 )
-lazy from tierd.tiering.wal.releaser import WalCleaner
+
+if TYPE_CHECKING:
+    from tierd.tiering.wal.releaser import WalCleaner
 
 log = logging.getLogger(__name__)
 

@@ -5,6 +5,7 @@ The explanations come from the real retention policy, evaluated with an unlimite
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from types import MappingProxyType
 from typing import Any
 
 from tierd.base.clock import format_utc
@@ -225,7 +226,7 @@ def _describe_limits(keep_ms: int | None, keep_bytes: int | None, name: str, usa
 # reason in the code is listed here.
 NOTHING = "no action needed"
 
-NEXT_STEPS: Mapping[str, str] = frozendict(
+NEXT_STEPS: Mapping[str, str] = MappingProxyType(
     {
         # Why a segment is not uploaded
         "active": "no action needed: it is uploaded when it rolls (segment.bytes, segment.ms) or its oldest record "

@@ -11,6 +11,7 @@ import secrets
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from types import MappingProxyType
 from xml.etree.ElementTree import Element
 
 from tierd.base.clock import Clock
@@ -48,7 +49,7 @@ from tierd.remote.wrappers.rate_limits import RateLimits
 
 Fields = Mapping[str, str]
 
-_NONE: Fields = frozendict()
+_NONE: Fields = MappingProxyType({})
 _PAGE_ENTRIES = 1000
 """As on S3, which request budgets and cost forecasts assume."""
 _PARTIAL_CONTENT = 206

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
-lazy from email.utils import parsedate_to_datetime
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
@@ -325,6 +324,8 @@ class ServerClock:
 
 @functools.lru_cache(maxsize=4)
 def _parse_date_ms(date: str) -> int | None:
+    from email.utils import parsedate_to_datetime
+
     try:
         return int(parsedate_to_datetime(date).timestamp() * 1000)
     except ValueError:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -95,7 +96,7 @@ if TYPE_CHECKING:
 
     from tierd.remote.stores.s3.capability_probe import Prober
 
-NO_PARAMS: Mapping[str, Any] = frozendict()
+NO_PARAMS: Mapping[str, Any] = MappingProxyType({})
 MAX_VERSIONS_PER_KEY = 100_000
 """A listing returns only this many of a key's newest versions. A frequently rewritten document may have millions."""
 _DELETE_BATCH_KEYS = 1000

@@ -78,7 +78,7 @@ def test_only_problems_are_printed_and_the_summary_counts_the_lines(capsys, home
         for name, result in results.items():
             runner.report(name, result)
 
-    monkeypatch.setattr("tierd.cli.commands.doctor.run_checks", run_checks)
+    monkeypatch.setattr(checklist, "run_checks", run_checks)
     result = tierd(capsys, "doctor", *own_mode(home))
     assert result.code == 1
     assert result.out.splitlines() == [
@@ -156,7 +156,7 @@ def test_full_disk_fails(capsys, home):
 
 @pytest.mark.slow
 def test_hung_daemon_is_identified_without_a_response(capsys, home, monkeypatch):
-    monkeypatch.setattr("tierd.cli.commands.doctor.Runner", partial(Runner, timeout_s=5))
+    monkeypatch.setattr("tierd.checks.doctor.results.Runner", partial(Runner, timeout_s=5))
     (home / "data.tierd").mkdir()
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(home / "data.tierd" / "control.sock"))

@@ -18,7 +18,6 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record
 from tierd.storage.log.log import Log
 from tierd.storage.state.producer_state import CompletedTxn
-lazy from tierd.broker.transactions.recovery import read_batches
 
 
 @dataclass(slots=True)
@@ -203,6 +202,8 @@ async def read_offset_advances(offsets_log: Log, selected: Iterable[CompletedTxn
 
     Raise TierdError or OSError.
     """
+    from tierd.broker.transactions.recovery import read_batches
+
     markers = {txn.marker_offset for txn in selected}
     replay = GroupReplay(str(offsets_log.name))
     advances: dict[tuple[CommitKey, int, bool], OffsetAdvance] = {}

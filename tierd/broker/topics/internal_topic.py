@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator, Buffer, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
@@ -16,10 +16,12 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import BatchHeader, check_crc, parse_header
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.view import LogSlice
-lazy from tierd.broker.maintenance.group_commit import GroupCommitter
-lazy from tierd.broker.partitions.manager import PartitionManager
-lazy from tierd.broker.partitions.partition import Partition
-lazy from tierd.broker.topics.manager import TopicManager
+
+if TYPE_CHECKING:
+    from tierd.broker.maintenance.group_commit import GroupCommitter
+    from tierd.broker.partitions.manager import PartitionManager
+    from tierd.broker.partitions.partition import Partition
+    from tierd.broker.topics.manager import TopicManager
 
 _CHUNK_BYTES = 1024 * 1024
 

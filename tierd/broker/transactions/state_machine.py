@@ -8,6 +8,7 @@ persist the result before responding.
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from types import MappingProxyType
 from typing import Any, Final
 
 from tierd.base.ids import TopicPartition
@@ -251,7 +252,7 @@ class State(IntEnum):
 
 
 _COMPLETE: Final = frozenset({State.COMPLETE_COMMIT, State.COMPLETE_ABORT})
-VALID_TRANSITIONS: Final = frozendict(
+VALID_TRANSITIONS: Final = MappingProxyType(
     {
         State.EMPTY: frozenset({State.ONGOING, State.PREPARE_ABORT}),
         State.ONGOING: frozenset({State.PREPARE_COMMIT, State.PREPARE_ABORT}),

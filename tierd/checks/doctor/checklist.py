@@ -65,8 +65,6 @@ from tierd.remote.wrappers.rate_limits import RateLimits
 from tierd.storage.format.file_names import META_PROPERTIES
 from tierd.storage.fs.database import DatabaseDamaged
 from tierd.watch.pins.pin_manager import read_cluster_id
-lazy from tierd.checks.doctor.kafka import KafkaProbes, MirrorProbes
-lazy from tierd.checks.doctor.s3 import S3Checklist
 
 _DISK_REMEDY = "check the file system and its disk"
 _SERVE_OPTIONS = "pass the same -c FILE or options as to `tierd serve`"
@@ -199,6 +197,8 @@ def _list_secrets(settings: Settings) -> Iterator[str]:
 
 def _find_server_checklist(url: str) -> type[ServerChecklist[Any]] | None:
     if url.startswith("s3:"):
+        from tierd.checks.doctor.s3 import S3Checklist
+
         return S3Checklist
     return AzureChecklist if url.startswith("az:") else None
 
@@ -387,6 +387,8 @@ class _Checklist:
         return host.check_hard_link(self._disk, log_dir, pin_dir, self._unit, dry_run=self._request.dry_run)
 
     def _check_kafka(self) -> None:
+        from tierd.checks.doctor.kafka import KafkaProbes, MirrorProbes
+
         topics = {name.topic for name in self._logs.partitions} if self._logs else None
         kind = MirrorProbes if mode_of(self._settings).mirrors_cluster else KafkaProbes
         stored_id = None if self._state is None else self._state.source_cluster_id

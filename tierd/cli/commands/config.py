@@ -29,10 +29,6 @@ from tierd.config.serving import UNCHANGED, Change
 from tierd.config.topic_definitions import BY_NAME, json_value
 from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults
 from tierd.config.unknown_names import DATA_DIRS, FIELDS, find_field
-lazy from tierd.daemon.offline.retention import LimitReport, find_limit_changes
-lazy from tierd.daemon.offline.topics import StoredTopics
-lazy from tierd.daemon.startup.settings_check import check_settings
-lazy from tierd.status.retention import describe_limit_changes
 
 
 @click.group("config", epilog="Example: tierd config check -c tierd.toml")
@@ -52,6 +48,10 @@ def check(options: CommandLineOptions, as_json: bool) -> int:
     If a retention limit is lower than in the daemon's last run, a caution says how much it would expire. That
     reads the bucket if the daemon has not loaded the metadata of its older segments yet.
     """
+    from tierd.daemon.offline.retention import LimitReport, find_limit_changes
+    from tierd.daemon.startup.settings_check import check_settings
+    from tierd.status.retention import describe_limit_changes
+
     report = check_settings(options)
     if (environment_file := find_environment_file(options.config)) is not None:
         report = replace(report, warnings=(*report.warnings, *find_ignored_lines(environment_file)))
@@ -227,6 +227,8 @@ def _describe(settings: Settings, name: str) -> dict[str, Any]:
     try:
         return dict(send_request(settings.control_socket, "describe topic", name=name, kafka=False).result)
     except NotRunning:
+        from tierd.daemon.offline.topics import StoredTopics
+
         stored = StoredTopics(settings)
         if all(row.name != name for row in stored.registered):
             raise

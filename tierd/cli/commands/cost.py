@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -24,20 +24,11 @@ from tierd.config.modes import find_stored_mode, mode_of
 from tierd.config.state_files import CATALOG, USAGE
 from tierd.status.text import describe_prices, money, size
 from tierd.storage.fs.database import DatabaseDamaged
-lazy from tierd.reader.catalog.catalog import Catalog
-lazy from tierd.remote.stores.factory import Bucket, open_bucket
-lazy from tierd.storage.fs.posix_disk import PosixDisk
-lazy from tierd.tiering.context.bucket_usage import StoredRow, UsageDatabase, UsageRow, month_of
-lazy from tierd.tiering.costs.forecast import add_wal_usage
-lazy from tierd.tiering.costs.report import (
-    ClassLister,
-    ClassUsage,
-    ListingProgress,
-    apply_class_usage,
-    cost_document,
-    load_progress,
-    save_progress,
-)
+
+if TYPE_CHECKING:
+    from tierd.remote.stores.factory import Bucket
+    from tierd.tiering.context.bucket_usage import UsageRow
+    from tierd.tiering.costs.report import ClassUsage, ListingProgress
 
 _COLUMNS = ("topic", "requests", "sent", "read", "request cost", "egress cost", "stored", "storage/month")
 _CLASS_COLUMNS = ("class", "objects", "stored", "billed", "storage/month")
@@ -85,10 +76,15 @@ def cost(
 
 
 def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
+    from tierd.tiering.context.bucket_usage import StoredRow, month_of
+    from tierd.tiering.costs.report import cost_document
+
     wanted = month or month_of(time.time_ns() // 1_000_000)
     stored = []
     rows = _read_usage(settings.state_dir / USAGE, wanted)
     if path_exists(settings.state_dir / CATALOG) and mode_of(settings).writes_bucket:
+        from tierd.reader.catalog.catalog import Catalog
+
         with closing(Catalog.open(settings.state_dir / CATALOG)) as catalog:
             stored = [StoredRow(*row) for row in catalog.stored_by_topic()]
     storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
@@ -100,6 +96,11 @@ def _price_by_class(document: dict[str, Any], settings: Settings, resume: Path |
 
     If the listing fails, warn and keep the estimate, because the rest of the report needs no bucket.
     """
+    from tierd.remote.stores.factory import open_bucket
+    from tierd.storage.fs.posix_disk import PosixDisk
+    from tierd.tiering.costs.forecast import add_wal_usage
+    from tierd.tiering.costs.report import apply_class_usage, load_progress
+
     saved = None if resume is None else load_progress(resume)
     try:
         remote = add_stored_remote(settings).remote
@@ -117,6 +118,9 @@ def _price_by_class(document: dict[str, Any], settings: Settings, resume: Path |
 
 
 def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | None) -> list[ClassUsage]:
+    from tierd.storage.fs.posix_disk import PosixDisk
+    from tierd.tiering.costs.report import ClassLister, save_progress
+
     disk = PosixDisk()
     save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
     with counting_bar("listing", shows_bytes=False) as show:
@@ -133,6 +137,8 @@ def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | 
 def _read_usage(path: Path, month: str) -> list[UsageRow]:
     if not path_exists(path):
         return []
+    from tierd.tiering.context.bucket_usage import UsageDatabase
+
     try:
         with closing(UsageDatabase(path)) as usage:
             return usage.rows(month)

@@ -24,7 +24,6 @@ from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
 from tierd.status.text import size
-lazy from tierd.cli.commands.demo_traffic import PARTITIONS, RECORD_BYTES, consume, produce
 
 TOPIC = "demo"
 _TIMEOUT_S = 120
@@ -49,6 +48,8 @@ class _Workload:
 
     @property
     def segment_bytes(self) -> int:
+        from tierd.cli.commands.demo_traffic import PARTITIONS, RECORD_BYTES
+
         return min(max(self.records * RECORD_BYTES // PARTITIONS // 8, MIB), 16 * MIB)
 
     @property
@@ -66,6 +67,8 @@ class _Workload:
 @json_option
 def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     """Start tierd, produce with a Kafka client, wait until the segments are uploaded, and verify every record."""
+    from tierd.cli.commands.demo_traffic import RECORD_BYTES
+
     workload = _Workload(mib * MIB // RECORD_BYTES)
     with _work_directory(keep_dir) as directory, _run_daemon(directory, workload) as daemon, progress_bars() as bars:
         report = _Demo(daemon, workload, bars).report()
@@ -90,6 +93,8 @@ def _work_directory(keep_dir: Path | None) -> Iterator[Path]:
 
 @contextmanager
 def _run_daemon(directory: Path, workload: _Workload) -> Iterator[_Daemon]:
+    from tierd.cli.commands.demo_traffic import PARTITIONS
+
     sets = {
         "num.partitions": str(PARTITIONS),
         "segment.bytes": str(workload.segment_bytes),
@@ -113,6 +118,8 @@ class _Demo:
     """The steps of the demo, with progress bars for the bytes produced, stored in each tier, and consumed."""
 
     def __init__(self, daemon: _Daemon, workload: _Workload, bars: Progress) -> None:
+        from tierd.cli.commands.demo_traffic import RECORD_BYTES
+
         self._daemon = daemon
         self._workload = workload
         self._bars = bars
@@ -124,6 +131,8 @@ class _Demo:
         self._consumed_bar = bars.add_task("read back", total=self._total, detail="")
 
     def report(self) -> dict[str, Any]:
+        from tierd.cli.commands.demo_traffic import consume, produce
+
         started_s = time.monotonic()
         produce(self._daemon.address, TOPIC, self._workload.records, self._on_produced)
         self._bars.update(self._produced_bar, completed=self._total)

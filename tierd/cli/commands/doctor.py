@@ -5,6 +5,7 @@ import sys
 import textwrap
 from collections import Counter
 from dataclasses import asdict
+from typing import TYPE_CHECKING
 
 import click
 
@@ -21,10 +22,9 @@ from tierd.cli.common.options import (
 )
 from tierd.cli.common.output import print_json
 from tierd.config.command_line import CommandLineOptions
-lazy from tierd.checks.doctor.checklist import DoctorRequest, run_checks
-lazy from tierd.checks.doctor.results import BLOCKED_REMEDY, Result, Runner, Status
-lazy from tierd.checks.doctor.service import look_up_user
-lazy from tierd.storage.fs.posix_disk import PosixDisk
+
+if TYPE_CHECKING:
+    from tierd.checks.doctor.results import Result
 
 _CHECK_WIDTH = 13
 _INDENT = " " * len(f"pass  {'':{_CHECK_WIDTH}}  ")
@@ -46,6 +46,11 @@ def doctor(options: CommandLineOptions, user: str | None, dry_run: bool, show_al
 
     Exits with 1 if a check fails.
     """
+    from tierd.checks.doctor.checklist import DoctorRequest, run_checks
+    from tierd.checks.doctor.results import BLOCKED_REMEDY, Runner, Status
+    from tierd.checks.doctor.service import look_up_user
+    from tierd.storage.fs.posix_disk import PosixDisk
+
     results: list[tuple[str, Result]] = []
     blocked: dict[Result, list[str]] = {}
 

@@ -3,7 +3,7 @@
 import os
 import re
 import sys
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
 from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option, location_options, yes_option
 from tierd.cli.common.output import print_json, progress_bar
-from tierd.cli.common.parameter_types import TimeType
+from tierd.cli.common.parameter_types import TimeType, parse_base64
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.input_files import read_input_file
 from tierd.config.load import load
@@ -138,7 +138,7 @@ def _read_keys(file: Path) -> Iterator[bytes]:
 
 def _decode_key(encoded: str, where: str) -> bytes:
     try:
-        return b64decode(encoded.rstrip("=").replace("-", "+").replace("_", "/"), validate=True, padded=False)
+        return parse_base64(encoded)
     except ValueError:
         raise UsageError(f"{where} is not base64") from None
 

@@ -63,7 +63,6 @@ from tierd.remote.format.views import ArchivedTopic
 from tierd.status.text import size
 from tierd.storage.format.file_names import is_topic
 from tierd.storage.fs.posix_disk import PosixDisk
-lazy from tierd.query.export.bucket_target import has_export, open_export_bucket
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -307,6 +306,8 @@ def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes
 def _has_export(to: Path | BucketLocation, archive: Archive) -> bool:
     if isinstance(to, Path):
         return path_exists(to / PROGRESS)
+    from tierd.query.export.bucket_target import has_export
+
     return has_export(to, archive.settings.remote)
 
 
@@ -315,6 +316,8 @@ def _open_target(
 ) -> AbstractContextManager[ExportTarget]:
     if isinstance(to, Path):
         return open_export_directory(PosixDisk(), to, job, dry_run=dry_run)
+    from tierd.query.export.bucket_target import open_export_bucket
+
     return open_export_bucket(to, archive.settings.remote, job, dry_run=dry_run)
 
 

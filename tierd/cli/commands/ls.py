@@ -20,8 +20,6 @@ from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
 from tierd.query.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
 from tierd.reader.inventory.deleted_records import describe_deadline
 from tierd.status.text import size
-lazy from tierd.query.listing import list_erasures
-lazy from tierd.reader.versions.later_changes import list_later_changes
 
 _TOPIC_COLUMNS = ("topic", "partitions", "offset count", "size", "gaps", "oldest (UTC)", "newest (UTC)", "")
 _PARTITION_COLUMNS = ("partition", "offsets", "size", "gaps", "oldest (UTC)", "newest (UTC)", "")
@@ -74,6 +72,9 @@ def ls(archive: Archive, topic: str | None, check: bool, as_json: bool, thaw: Th
             "is_checked": not unchecked,
         }
         if topic is None and archive.reader.inventory.bucket.as_of_ms is not None:
+            from tierd.query.listing import list_erasures
+            from tierd.reader.versions.later_changes import list_later_changes
+
             document["erasures"] = list(map(asdict, list_erasures(archive.reader.contents(None).inventory)))
             document["later_changes"] = list(map(asdict, list_later_changes(archive.reader.inventory.bucket)))
         print_json(document)

@@ -36,7 +36,6 @@ from tierd.status.text import describe_prices, money, size
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.tiering.costs.forecast import Assumptions, PartitionSizes, WriteHistory, forecast_costs
-lazy from tierd.cli.commands.plan_source import measure_source
 
 _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
 _DEFAULT_NODES = 3
@@ -83,6 +82,8 @@ def plan(
         raise click.UsageError("--nodes applies only to watch mode; add --watch")
     is_mirror = mode_of(settings).mirrors_cluster and not watch
     if is_mirror:
+        from tierd.cli.commands.plan_source import measure_source
+
         partitions, where = list(measure_source(settings, SystemClock().now_ms())), "the source cluster"
         rate = min(rate, settings.mirror.bytes_per_second or rate)
     else:

@@ -23,12 +23,6 @@ from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 from tierd.status.text import size
-lazy from tierd.broker.partitions.registry import Registry
-lazy from tierd.daemon import registry_state
-lazy from tierd.daemon.remote_binding import with_stored_remote
-lazy from tierd.remote.stores.factory import open_bucket
-lazy from tierd.storage.fs.posix_disk import PosixDisk
-lazy from tierd.tiering.startup.catalog_rebuild import install_catalog, rebuild_catalog
 
 
 @click.command("rebuild", epilog="Example: tierd rebuild --data data --dry-run")
@@ -55,6 +49,9 @@ def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
     require_registry(settings)
     if is_directory(settings.state_dir / ARCHIVE_DATA):
         raise UsageError(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
+    from tierd.broker.partitions.registry import Registry
+    from tierd.daemon import registry_state
+
     with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
         url, archive_id = registry_state.stored_remote(registry), registry_state.archive_id(registry)
     if url is None:
@@ -66,6 +63,11 @@ def _rebuild_catalog(
     settings: Settings, url: str, archive_id: Uuid | None, update_progress: Callable[[int, int], None], *, dry_run: bool
 ) -> dict[str, Any]:
     """Rebuild the catalog and return the --json document."""
+    from tierd.daemon.remote_binding import with_stored_remote
+    from tierd.remote.stores.factory import open_bucket
+    from tierd.storage.fs.posix_disk import PosixDisk
+    from tierd.tiering.startup.catalog_rebuild import install_catalog, rebuild_catalog
+
     clock, disk, old = SystemClock(), PosixDisk(), settings.state_dir / CATALOG
     stored = with_stored_remote(settings.model_copy(update={"remote": settings.remote.model_copy(update={"url": url})}))
     with (

@@ -24,11 +24,6 @@ from tierd.config.topic_definitions import TOTAL_LIMITS
 from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import show_ms
 from tierd.status.text import size
-lazy from tierd.broker.partitions.registry import Registry
-lazy from tierd.cli.common.bucket_scan import scan_bucket
-lazy from tierd.daemon.offline.retention import preview_bucket, preview_stored_state
-lazy from tierd.daemon.registry_state import stored_mode
-lazy from tierd.daemon.remote_binding import with_stored_remote
 
 
 @click.command("retention", epilog="Example: tierd retention --data data --within 7d")
@@ -89,15 +84,24 @@ def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> di
         if describe_mode(_read_stored_mode(settings)).writes_bucket:  # only the bucket's writer applies retention
             raise
         return _preview_remote(settings, within_ms, topic) | {"running": True}
+    from tierd.daemon.offline.retention import preview_stored_state
+
     return preview_stored_state(settings, within_ms, topic)
 
 
 def _read_stored_mode(settings: Settings) -> str | None:
+    from tierd.broker.partitions.registry import Registry
+    from tierd.daemon.registry_state import stored_mode
+
     with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
         return None if registry is None else stored_mode(registry)
 
 
 def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
+    from tierd.cli.common.bucket_scan import scan_bucket
+    from tierd.daemon.offline.retention import preview_bucket
+    from tierd.daemon.remote_binding import with_stored_remote
+
     settings = with_stored_remote(settings)
     with scan_bucket(settings, require_bucket_url(settings)) as inventory:
         return preview_bucket(settings, inventory, within_ms, topic)

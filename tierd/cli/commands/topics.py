@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -29,7 +29,9 @@ from tierd.config.units import show_bytes, show_ms
 from tierd.config.unknown_names import describe_unknown_topic_setting
 from tierd.daemon.topics.read_only_modes import require_own_mode
 from tierd.status.text import size
-lazy from tierd.daemon.offline.topics import StoredTopics
+
+if TYPE_CHECKING:
+    from tierd.daemon.offline.topics import StoredTopics
 
 # --- The options with which `tierd topics create` and `alter` take topic settings.
 TopicChanges = dict[str, str]
@@ -245,6 +247,8 @@ def _send_change(settings: Settings, command: str, **fields: Any) -> _Result:
         require_own_mode(settings.mode)
         if isinstance(error, NoStateDirectory):
             raise UsageError(f"{error}. If tierd has never run, start it with `tierd serve`") from error
+        from tierd.daemon.offline.topics import StoredTopics
+
         require_own_mode(StoredTopics(settings).mode)
         advice = 'To change a setting before the next startup, put it under [topics."NAME"] in tierd.toml'
         raise TierdError(f"{error}, and repeat the command. {advice}") from error
@@ -259,6 +263,8 @@ def _load(options: CommandLineOptions) -> Settings:
 
 
 def _stored_topics(settings: Settings) -> StoredTopics:
+    from tierd.daemon.offline.topics import StoredTopics
+
     if mode_of(settings).owns_logs:
         require_registry(settings)
     return StoredTopics(settings)

@@ -64,7 +64,6 @@ from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.interface.options import TiererOptions
 from tierd.watch.repair.transaction_repair import TransactionRepair
-lazy from tierd.cli.commands.verify_source import verify_source
 
 _RANGES_PER_REQUEST = 500
 _HEAL_HINT = "to make the daemon recheck these objects and repair what it can, repeat the command with --heal"
@@ -147,6 +146,8 @@ def verify(
     with _load_settings(options) as (settings, has_state), advising_on_damage(settings), suggesting_thaw():
         url = _require_url(settings, has_state=has_state)
         if source is not None:
+            from tierd.cli.commands.verify_source import verify_source
+
             request = CheckRequest(topics=topics, deep=deep, sample_percent=sample, budget=budget)
             servers = ",".join(map(str, source))
             return verify_source(settings, url, servers, properties_file, request, as_json=as_json, thaw=thaw)

@@ -18,8 +18,6 @@ from tierd.config.command_line import CommandLineOptions
 from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.status.text import age, format_wait, sanitize, size
-lazy from tierd.daemon.offline.status import explain_offline, offline_status
-lazy from tierd.daemon.offline.topics import add_wal_status
 
 _MESSAGES = {
     "copy": ("are in no uploaded segment", "everything is uploaded"),
@@ -80,6 +78,8 @@ def _explain(
     except NotRunning:
         if not has_files(settings):
             raise
+        from tierd.daemon.offline.status import explain_offline
+
         answers = explain_offline(settings, TopicPartition(topic, number))
     others = {key: answers.get(key) for key in ("oldest_unarchived_ms", "failures", "outage")}
     others |= {"not_rewritten": answers.get("not_rewritten", []), "rewrite_waits": answers.get("rewrite_waits")}
@@ -96,6 +96,9 @@ def _read_status(settings: Settings) -> Mapping[str, Any]:
     except NotRunning:
         if not has_files(settings):
             raise
+        from tierd.daemon.offline.status import offline_status
+        from tierd.daemon.offline.topics import add_wal_status
+
         status = stored = offline_status(settings)
         add_wal_status(stored, settings, SystemClock())
     return status

@@ -2,13 +2,18 @@
 
 import ctypes
 from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
 
 from tierd.config.model import Settings
-lazy from tierd.reader.inventory.bucket_inventory import BucketInventory, open_inventory
+
+if TYPE_CHECKING:
+    from tierd.reader.inventory.bucket_inventory import BucketInventory
 
 
 def scan_bucket(settings: Settings, url: str) -> AbstractContextManager[BucketInventory]:
     """Like `open_inventory`, and configure the allocator for large downloads."""
+    from tierd.reader.inventory.bucket_inventory import open_inventory
+
     reuse_freed_buffers()
     return open_inventory(settings, url)
 

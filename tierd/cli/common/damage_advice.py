@@ -12,8 +12,6 @@ import click
 from tierd.base.errors import ArchiveIncomplete, CorruptFile, TierdError
 from tierd.config.model import Settings
 from tierd.remote.errors import NotFound
-lazy from tierd.cli.common.damage_report import describe_old_versions
-lazy from tierd.remote.features.server import describe_backend
 
 
 @contextmanager
@@ -48,6 +46,8 @@ def may_be_damage(error: BaseException | None) -> bool:
 
 
 def _has_readable_versions(url: str) -> bool:
+    from tierd.remote.features.server import describe_backend
+
     return describe_backend(url).has_readable_versions
 
 
@@ -55,4 +55,6 @@ def _advise(settings: Settings, *, has_produced: bool, is_certain: bool) -> list
     url = settings.remote.url
     if url is None or not _has_readable_versions(url):
         return []
+    from tierd.cli.common.damage_report import describe_old_versions
+
     return list(describe_old_versions(settings, url, has_produced=has_produced, is_certain=is_certain))

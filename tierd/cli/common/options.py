@@ -30,7 +30,6 @@ from tierd.config.input_files import user_name
 from tierd.config.model import MODE_NAMES, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.remote.errors import AccessRefused
-lazy from tierd.daemon.remote_binding import with_stored_remote
 
 PATH = LocalPathType(path_type=Path, readable=False)
 """Readability is checked on open: click would use access(2), which ignores capabilities."""
@@ -197,6 +196,8 @@ def print_as_of_note(settings: Settings) -> None:
 # --- Finds the bucket of a command that only reads it.
 def add_stored_remote(settings: Settings) -> Settings:
     """Like `with_stored_remote`, but a bucket that is given by URL can be read even if the registry is unreadable."""
+    from tierd.daemon.remote_binding import with_stored_remote
+
     try:
         return with_stored_remote(settings)
     except StartRefused, OSError:

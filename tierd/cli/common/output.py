@@ -4,17 +4,18 @@ import json
 import sys
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-lazy from rich.console import Console
-lazy from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
 from tierd.status.problems import StatusFinding, group_findings
 from tierd.status.text import format_reason, size
-lazy from tierd.cli.common.bytes_column import BytesColumn
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.progress import Progress
 
 _MAX_COLUMN_WIDTH = 40
 _MAX_UNGROUPED = 3
@@ -59,12 +60,18 @@ def plain_table(
 
 
 def stderr_console() -> Console:
+    from rich.console import Console
+
     return Console(stderr=True)
 
 
 @contextmanager
 def progress_bars(*, shows_bytes: bool = True) -> Iterator[Progress]:
     """Show progress bars with bytes or a percentage. They are drawn only on a terminal and removed at the end."""
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+    from tierd.cli.common.bytes_column import BytesColumn
+
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),

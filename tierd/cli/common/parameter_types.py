@@ -4,6 +4,7 @@ import math
 import os
 import re
 from abc import abstractmethod
+from base64 import b64decode
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -37,6 +38,12 @@ _PARTITION = re.compile(r"(?P<topic>.+)[-:/](?P<partition>[0-9]{1,10})")
 _OFFSETS = re.compile(r"(?P<first>[0-9_]+)( ?(-|to) ?(?P<last>[0-9_]+))?")
 _MONTH = re.compile(r"([0-9]{4})[-/](0?[1-9]|1[0-2])")
 _MAX_SHOWN_CHARS = 80
+
+
+def parse_base64(text: str) -> bytes:
+    """Accept both alphabets, with or without padding. Raises ValueError."""
+    digits = text.rstrip("=")
+    return b64decode(digits + "=" * (-len(digits) % 4), altchars=b"-_", validate=True)
 
 
 class ParsedType[T](click.ParamType[T]):

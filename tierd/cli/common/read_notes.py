@@ -2,15 +2,19 @@
 
 import sys
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import click
-lazy from rich.progress import Progress
 
 from tierd.base.text import printable
 from tierd.query.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered, summarize_unverified
 from tierd.query.records.selection import Selection
 from tierd.remote.format.notices import UnverifiedRange
-lazy from tierd.query.records.reader import RecordReader
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+    from tierd.query.records.reader import RecordReader
 
 _MAX_MESSAGE_CHARS = 2000
 

@@ -2,7 +2,6 @@
 
 import os
 import signal
-from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -34,6 +33,7 @@ from tierd.cli.common.parameter_types import (
     PartitionListType,
     TimeType,
     flatten,
+    parse_base64,
 )
 from tierd.cli.common.thaw_options import print_thaw_hint, suggesting_thaw
 from tierd.config.command_line import CommandLineOptions, selects_installation
@@ -199,7 +199,7 @@ def _take_single(expressions: Sequence[str], error: str) -> str | None:
 
 def _parse_base64(text_option: str, encoded: str) -> bytes:
     try:
-        return b64decode(encoded.rstrip("=").replace("-", "+").replace("_", "/"), validate=True, padded=False)
+        return parse_base64(encoded)
     except ValueError:
         raise UsageError(f"{text_option}-base64 {encoded!r} is not base64; use {text_option} for text") from None
 

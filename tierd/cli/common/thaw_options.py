@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,8 +14,9 @@ from tierd.cli.common.command_line import parse_running_command
 from tierd.cli.common.parameter_types import ChoiceType, DaysType
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.wrappers.read_only import find_frozen_keys
-lazy from tierd.cli.common.thaw_report import thaw_and_report
-lazy from tierd.recovery.thaw.needed_objects import Rehearsal
+
+if TYPE_CHECKING:
+    from tierd.recovery.thaw.needed_objects import Rehearsal
 
 _TIERS = ("Standard", "Bulk", "Expedited")
 _DEFAULT_DAYS = 7
@@ -35,6 +36,8 @@ class Thaw:
 
     def run(self, bucket: Bucket, rehearse: Rehearsal) -> int:
         """Request what *rehearse* finds, print the report, and return the exit code."""
+        from tierd.cli.common.thaw_report import thaw_and_report
+
         return thaw_and_report(self, bucket, rehearse)
 
 

@@ -9,7 +9,6 @@ from importlib.resources import files
 from itertools import islice
 from typing import Any, Self
 from urllib.parse import urlencode
-lazy from html import escape
 
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
@@ -52,11 +51,15 @@ def join(*children: str | None) -> Html:
 
 
 def _escape_text(text: str) -> str:
+    from html import escape
+
     return text if _PLAIN.fullmatch(text) else escape(sanitize(text))
 
 
 def tag(element: str, /, *children: str | None, **attributes: str | None) -> Html:
     """Return an element. In attribute names, a trailing underscore is dropped and the others become hyphens."""
+    from html import escape
+
     pairs = "".join(
         f' {name.rstrip("_").replace("_", "-")}="{escape(value)}"'
         for name, value in attributes.items()

@@ -56,7 +56,6 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.segment.index_rebuild import LoadCancelled
 from tierd.tiering.interface.options import OpenRequest, Role, TiererOptions
 from tierd.tiering.interface.repairs import LogBounds
-lazy from tierd.recovery.promotion.procedure import InPlaceCut
 
 log = logging.getLogger(__name__)
 
@@ -213,6 +212,8 @@ class CutStep:
             return self.request.role is Role.PROMOTION and read_cut_record(bucket.store, bucket.keys) is not None
         if not self.is_wanted and read_cut_record(bucket.store, bucket.keys) is None:
             return False
+        from tierd.recovery.promotion.procedure import InPlaceCut
+
         return InPlaceCut(
             bucket=bucket,
             disk=self.disk,

@@ -42,9 +42,6 @@ from tierd.remote.format.views import ClaimState
 from tierd.remote.stores.factory import open_store
 from tierd.storage.fs.node_and_topic_ids import read_matching_identity
 from tierd.storage.fs.posix_disk import PosixDisk
-lazy from tierd.kafka_client.connection_settings import connection_settings
-lazy from tierd.watch.cluster.cluster_client import ClusterClient
-lazy from tierd.watch.pins.pin_manager import read_cluster_id
 
 _Check = tuple[str, Callable[[], object]]
 """The path of a setting, and a function that raises TierdError or OSError if startup would refuse it."""
@@ -203,9 +200,13 @@ def check_source_client(settings: Settings) -> None:
 def check_client_properties(settings: Settings, properties: Mapping[str, str]) -> None:
     """Raise UsageError unless the mode's clients accept *properties*. Nothing connects."""
     if mode_of(settings).mirrors_cluster:
+        from tierd.kafka_client.connection_settings import connection_settings
+
         connection_settings(properties)
         if not settings.mirror.client.values:  # only these can name properties that concern librdkafka alone
             return
+    from tierd.watch.cluster.cluster_client import ClusterClient
+
     # Without bootstrap servers, the client validates its properties and connects nowhere.
     offline = {"bootstrap.servers": "", "metadata.broker.list": "", "log_level": "0"}
     ClusterClient({**properties, **offline}, SystemClock())
@@ -220,6 +221,8 @@ def _check_markers(settings: Settings, registry: Registry | None) -> None:
 
 def _check_log_dirs(settings: Settings) -> None:
     """Check that one log directory is readable, and that each readable one belongs to this node and can be linked."""
+    from tierd.watch.pins.pin_manager import read_cluster_id
+
     watch, cluster_id, unreadable = settings.watch, "", []
     for log_dir, pin_dir in zip(watch.log_dirs, watch.pin_dirs, strict=True):
         try:

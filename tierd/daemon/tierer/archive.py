@@ -1,6 +1,7 @@
 """Assembles the tierer of archive mode, whose reader and bucket poller are also part of watch mode."""
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.assembly import (
@@ -20,10 +21,14 @@ from tierd.remote.format.segment.keyring import load_key_ring
 from tierd.remote.format.views import ArchivedTopic
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
-lazy from tierd.reader.wal.follower import WalFollower
+
+if TYPE_CHECKING:
+    from tierd.reader.wal.follower import WalFollower
 
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
+    from tierd.reader.wal.follower import WalFollower
+
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
     wal = WalFollower(resources.bucket, options.state_dir, process.disk)

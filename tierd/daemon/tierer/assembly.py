@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
@@ -26,9 +27,11 @@ from tierd.status.recovery_point import RecoveryState, RecoveryStatus, find_reco
 from tierd.storage.view import LogSlice
 from tierd.tiering.fetch.remote_reader import RemoteReader
 from tierd.tiering.interface.options import TiererOptions
-lazy from tierd.tiering.engine.base_tierer import BaseTierer
-lazy from tierd.tiering.erase.own_eraser import OwnEraser
-lazy from tierd.watch.commands.eraser import WatchEraser
+
+if TYPE_CHECKING:
+    from tierd.tiering.engine.base_tierer import BaseTierer
+    from tierd.tiering.erase.own_eraser import OwnEraser
+    from tierd.watch.commands.eraser import WatchEraser
 
 # --- The steps that several modes share to assemble the tierer.
 GapPredicate = Callable[[PartitionId, int, int], bool]

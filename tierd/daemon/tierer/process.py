@@ -39,7 +39,6 @@ from tierd.tiering.context.bucket_usage import UsageRow, UsageTracker, sum_by_op
 from tierd.tiering.failures import OutageDetector
 from tierd.tiering.fetch.extents import ReaderOptions
 from tierd.tiering.interface.options import TiererOptions
-lazy from tierd.tiering.snapshots.kafka_series import read_protection
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +98,8 @@ class TiererProcess:
         async def get_usage(month: str | None, *, since_start: bool, by_topic: bool) -> tuple[UsageRow, ...]:
             rows = tuple(usage.since_start()) if since_start else await usage.rows(month)
             return rows if by_topic else sum_by_operation(rows)
+
+        from tierd.tiering.snapshots.kafka_series import read_protection
 
         async def get_protection(*, includes_owner: bool, must_decide: bool) -> Protection:
             read = partial(read_protection, bucket, includes_owner=includes_owner, must_decide=must_decide)

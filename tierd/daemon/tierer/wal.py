@@ -3,14 +3,17 @@
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Notice, Procedure, RpcPeer
 from tierd.remote.format.wal.tables import Cut, CutResult, LoggedEnd, PartitionUpdate
-lazy from tierd.daemon.tierer.client import TiererClient
-lazy from tierd.tiering.upload.scheduler import UploadScheduler
-lazy from tierd.tiering.wal.writer import WalWriter
+
+if TYPE_CHECKING:
+    from tierd.daemon.tierer.client import TiererClient
+    from tierd.tiering.upload.scheduler import UploadScheduler
+    from tierd.tiering.wal.writer import WalWriter
 
 
 @Procedure

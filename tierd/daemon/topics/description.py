@@ -1,6 +1,7 @@
 """Builds the documents of `tierd topics list` and `describe`, for a running or a stopped daemon. No I/O."""
 
 from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from typing import Any
 
 from tierd.base.errors import UsageError
@@ -16,7 +17,7 @@ from tierd.remote.format.kafka_snapshots import KafkaTopicFile, KafkaTopicSettin
 
 Policies = Mapping[Uuid, SourcePolicy]
 """The cleanup policies in Kafka, by topic id."""
-_NO_POLICIES: Policies = frozendict()
+_NO_POLICIES: Policies = MappingProxyType({})
 
 
 class UnknownTopic(UsageError):

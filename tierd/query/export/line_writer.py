@@ -134,7 +134,7 @@ class _Writer:
     def finish(self) -> bytes:
         self._release_buffer()
         self.buffer.resize(self.to)
-        return self.buffer.take_bytes()
+        return bytes(self.buffer)
 
     @cython.cfunc
     @cython.inline

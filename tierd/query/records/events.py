@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol
 
 from tierd.base.errors import Archived, ArchiveIncomplete, CorruptFile, TierdError
@@ -151,7 +152,7 @@ class Caveat(Enum):
 
 Caveats = Mapping[Caveat, str]
 """Each has a detail for the user, which may be empty."""
-NO_CAVEATS: Caveats = frozendict()
+NO_CAVEATS: Caveats = MappingProxyType({})
 
 
 class Decoded(NamedTuple):

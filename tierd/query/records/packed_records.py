@@ -224,7 +224,7 @@ class _Table:
             for number in range(count):
                 self._write_field(starts[number], offsets[number + 1] - offsets[number])
         self.out = None
-        return count, bytes(validity), ends.tobytes(), data.take_bytes()
+        return count, bytes(validity), ends.tobytes(), bytes(data)
 
     def summarize(self) -> Summary:
         size_bytes: cython.longlong = 0
@@ -268,7 +268,7 @@ class _Table:
                 for at in range(self._first_header(row), self._headers_end(row), 2):
                     self._encode_field(self.header_spans[at], self.header_spans[at + 1])
         self.out = None
-        return payload.take_bytes()
+        return bytes(payload)
 
     @cython.cfunc
     @cython.inline

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import takewhile
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from tierd.base.offset_ranges import intersect
@@ -77,7 +78,7 @@ class RecordReader:
         unverified: Sequence[UnverifiedRange] = (),
         *,
         decoder: FieldDecoder | None = None,
-        epochs: Mapping[int, ResumeEpoch] = frozendict(),
+        epochs: Mapping[int, ResumeEpoch] = MappingProxyType({}),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed.
 

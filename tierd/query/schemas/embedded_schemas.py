@@ -4,7 +4,7 @@ import json
 import zlib
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tierd.base.bounded_input import describe_excess
 from tierd.base.errors import CorruptFile
@@ -16,7 +16,9 @@ from tierd.query.schemas.logical_types import CONNECT_DECIMAL, choose_connect_co
 from tierd.query.schemas.model import DecodeError, FormatOptions, Reading, describe_error, read_long
 from tierd.storage.format import records as varint
 from tierd.storage.format.compression import Codec, decompress
-lazy from tierd.query.schemas.avro_format import AvroFormat
+
+if TYPE_CHECKING:
+    from tierd.query.schemas.avro_format import AvroFormat
 
 
 class EmbeddedSchemas:
@@ -61,6 +63,8 @@ class EmbeddedSchemas:
         return reading.with_caveat(Caveat.SEVERAL_RECORDS, f"it has {counted(count, 'record')}")
 
     def _compile_container(self, schema: bytes, *, is_array: bool) -> AvroFormat:
+        from tierd.query.schemas.avro_format import AvroFormat
+
         text = schema.decode()
         return AvroFormat(f'{{"type":"array","items":{text}}}' if is_array else text, (), self._options)
 

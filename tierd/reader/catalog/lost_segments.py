@@ -21,7 +21,6 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import ObjectInfo, ObjectStore
-lazy from tierd.reader.catalog.overlap_resolution import find_unique_offsets
 
 log = logging.getLogger(__name__)
 
@@ -237,6 +236,8 @@ def is_only_copy(catalog: Catalog, row: CatalogSegment) -> bool:
     has_erased_offsets = remote.base < catalog.erased.of(remote.part)
     if has_erased_offsets:
         return False
+    from tierd.reader.catalog.overlap_resolution import find_unique_offsets
+
     lost_ids = read_lost_ids(catalog)
     authoritative = catalog.committed(remote.part, remote.base, remote.next_base)
     readable = [other for other in authoritative if other.remote.segment_id not in lost_ids]

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import count, islice, pairwise, takewhile
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
@@ -56,7 +56,9 @@ from tierd.remote.format.views import ArchivedPartition, ArchivedTopic, EpochSta
 from tierd.remote.object_keys import HeadKey, KafkaSeries, SegmentName
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import is_topic
-lazy from tierd.reader.inventory.bucket_inventory import BucketInventory
+
+if TYPE_CHECKING:
+    from tierd.reader.inventory.bucket_inventory import BucketInventory
 
 log = logging.getLogger(__name__)
 
@@ -336,6 +338,8 @@ class ArchiveContents:
     @cached_property
     def _complete(self) -> dict[PartitionId, _CompletePartition]:
         """The result of a complete scan. It uses an inventory of its own, because a read may be in progress."""
+        from tierd.reader.inventory.bucket_inventory import BucketInventory
+
         with closing(Catalog.open(IN_MEMORY)) as catalog:
             complete = ArchiveContents(BucketInventory(self.inventory.bucket, catalog), self._names)
             return {

@@ -4,6 +4,7 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition
@@ -21,7 +22,9 @@ from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.stores.factory import Bucket
 from tierd.status.problems import OpenNotice, Problem, ProblemKind
 from tierd.status.stored_problems import StoredOffsets, find_stored_problems
-lazy from tierd.reader.inventory.bucket_inventory import BucketInventory
+
+if TYPE_CHECKING:
+    from tierd.reader.inventory.bucket_inventory import BucketInventory
 
 # --- Finds the notices that commands report (LAYOUT.md, "Notices"), in the bucket or in a catalog.
 _OPEN_KEY = "open_notices"

@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from typing import NamedTuple, Protocol
-lazy import asyncio
 
 from tierd.base.errors import CorruptFile
 from tierd.base.futures import consume_exception
@@ -59,6 +58,8 @@ class PageLoader:
     """Runs queries of the catalog, and loads the pages that they need. The methods raise the bucket's errors."""
 
     def __init__(self, catalog: Catalog, bucket: Bucket, source: PageSource) -> None:
+        import asyncio
+
         self._catalog = catalog
         self._bucket = bucket
         self._source = source
@@ -97,6 +98,8 @@ class PageLoader:
         try:
             await self._load_once(key, partial(self._load_window, needed, is_lookup))
         except ScanNeeded:
+            import asyncio
+
             for _ in range(_SCAN_POLLS):
                 if needed.page not in self._catalog.pages.snapshot(needed.part).pages:
                     return
@@ -105,6 +108,8 @@ class PageLoader:
 
     async def query[T](self, query: Callable[[], T]) -> T:
         """Like `read`, for the event loop. *query* runs in a thread."""
+        import asyncio
+
         return await self.retry(partial(asyncio.to_thread, query))
 
     async def load(self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET) -> None:
@@ -114,6 +119,8 @@ class PageLoader:
 
     async def load_next_in_background(self, part: PartitionId) -> bool:
         """Load one page, or return False if none is left. Loads that a caller waits for get the interpreter first."""
+        import asyncio
+
         while self._awaited:
             await asyncio.wait(self._awaited)
         if (page := self._catalog.pages.find_unloaded(part)) is not None:
@@ -125,6 +132,8 @@ class PageLoader:
 
     async def _load_once(self, key: _LoadKey, load: Callable[[], None]) -> None:
         """Share a load among its callers, and complete it if they are cancelled, because a client will ask again."""
+        import asyncio
+
         if (task := self._loading.get(key)) is None:
             task = self._loading[key] = asyncio.create_task(self._run_load(load, key.priority))
             task.add_done_callback(lambda _: self._loading.pop(key))
@@ -163,6 +172,8 @@ class PageLoader:
 
     async def close(self) -> None:
         """Wait for the loads in progress. Close the store first, and the catalog afterwards."""
+        import asyncio
+
         await asyncio.gather(*self._loading.values(), return_exceptions=True)
 
 

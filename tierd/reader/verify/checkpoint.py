@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import StartRefused
 from tierd.base.files import Disk, write_atomically
@@ -23,7 +24,9 @@ from tierd.remote.format.heads import Head
 from tierd.remote.object_keys import MAX_PROGRESS_BYTES, WAL_START, WalPosition
 from tierd.remote.store import ObjectInfo, ObjectStore, UploadInfo
 from tierd.remote.wrappers.read_only import ReadOnlyStore
-lazy from tierd.reader.verify.listing import BucketListing
+
+if TYPE_CHECKING:
+    from tierd.reader.verify.listing import BucketListing
 
 
 # --- The verification checkpoint: a file with the progress and results so far, from which the next run resumes.

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span
@@ -37,7 +38,9 @@ from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import ByteRange, ObjectInfo
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.segment.sparse_index import TimeEntries
-lazy from tierd.reader.verify.content_check import ExpectedSegment, check_content
+
+if TYPE_CHECKING:
+    from tierd.reader.verify.content_check import ExpectedSegment
 
 _SHALLOW_REQUESTS = 3
 """A shallow check makes one GET for the manifest and one HEAD for each of the other two objects."""
@@ -183,6 +186,8 @@ def _check_bytes(
     bucket: Bucket, segment: SegmentToVerify, objects: SegmentObjects, lost: Sequence[Span], max_ranges: int | None
 ) -> tuple[list[Finding], Coverage | None]:
     """Check every byte of both objects. The coverage is None if the log could not be read."""
+    from tierd.reader.verify.content_check import check_content
+
     findings: list[Finding] = []
     manifest = objects.manifest()
     coverage, files = Coverage(manifest.base, manifest.next_base, lost), None
@@ -208,6 +213,8 @@ def _check_bytes(
 
 
 def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
+    from tierd.reader.verify.content_check import ExpectedSegment
+
     return ExpectedSegment(
         log_key=stem + ObjectKind.LOG,
         indexes_key=stem + ObjectKind.INDEXES,

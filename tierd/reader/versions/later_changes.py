@@ -17,7 +17,6 @@ from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.stores.as_of.completeness import may_lack_last_objects
 from tierd.remote.stores.as_of.version_index import VersionIndex
 from tierd.remote.stores.factory import Bucket
-lazy from tierd.reader.versions.damage_search import DOCUMENT_KINDS, find_foreign_rewrites
 
 _DELETION_FIELDS = ("log_start", "begun_at", "expiry", "kept_from")
 
@@ -93,6 +92,8 @@ def _find_final_end(head: Head) -> int:
 
 def _find_topic_changes(reader: VersionReader, history: History, *, has_existed: bool) -> dict[str, object]:
     """The epoch stays, because the claims return to that time too. A later one would fence the next owner."""
+    from tierd.reader.versions.damage_search import DOCUMENT_KINDS, find_foreign_rewrites
+
     changes = find_foreign_rewrites(reader, DOCUMENT_KINDS[TopicFileKey], list(iter_changes(history)))
     foreign = {change.new for change in changes}
     newest_first = (read_document(reader, TOPIC, version) for version in reversed(history) if version not in foreign)

@@ -36,7 +36,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
@@ -55,7 +55,9 @@ from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.batch import is_commit_marker
-lazy from tierd.reader.wal.downloads import WalObject
+
+if TYPE_CHECKING:
+    from tierd.reader.wal.downloads import WalObject
 
 log = logging.getLogger(__name__)
 

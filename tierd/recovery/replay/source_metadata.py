@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from types import MappingProxyType
 
 from tierd.base.errors import ArchiveIncomplete
 from tierd.base.text import printable
@@ -92,7 +93,7 @@ class SourceMetadata:
         return plan_target_settings(topic.config, self._settings.get(topic.topic_id))
 
     def offsets(
-        self, topic: ArchivedTopic, partitions: Collection[int], stops: Mapping[int, int] = frozendict()
+        self, topic: ArchivedTopic, partitions: Collection[int], stops: Mapping[int, int] = MappingProxyType({})
     ) -> list[SourceOffset]:
         """Return the groups' committed offsets and the share groups' start offsets in *topic*.
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from concurrent.futures import Future, wait
 from contextlib import closing
 from functools import partial
+from types import MappingProxyType
 from typing import Any
 
 from confluent_kafka import (
@@ -455,7 +456,7 @@ _PRODUCER = {
 
 
 def find_nonempty(
-    cluster: TargetCluster, topics: Sequence[TargetTopic], below: Mapping[tuple[str, int], int] = frozendict()
+    cluster: TargetCluster, topics: Sequence[TargetTopic], below: Mapping[tuple[str, int], int] = MappingProxyType({})
 ) -> set[str]:
     """Return the names of the topics that have a committed record. *below* limits the offsets of some partitions."""
     found = set()

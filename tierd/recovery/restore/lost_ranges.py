@@ -23,9 +23,6 @@ from tierd.remote.format.heads import Gap, LossState
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.snapshot_file import ProducerEntry, open_transactions, parse_snapshot
-lazy from tierd.reader.segments.local_files import read_txn_index
-lazy from tierd.reader.verify.partition_check import LOST_IN_SOURCE
-lazy from tierd.tiering.upload.segment_rewrite import UNKNOWN_OUTCOME
 
 
 # --- Decides which offsets a restored partition lacks, for a restore and for its dry run. No I/O.
@@ -52,6 +49,9 @@ def list_lost_ranges(
     No segment covers the *holes*, and *errors* has the segments that have failed, by base offset. *findings* are about
     offsets inside segments. The records in *unknown* have a transaction index entry without an outcome.
     """
+    from tierd.reader.verify.partition_check import LOST_IN_SOURCE
+    from tierd.tiering.upload.segment_rewrite import UNKNOWN_OUTCOME
+
     missing = [(hole, _explain_hole(plan, hole, errors)) for hole in holes]
     missing += (((item.start, item.stop), item.reason) for item in findings if item.verdict is Verdict.FAILURE)
     missing += ((span, UNKNOWN_OUTCOME) for span in unknown)
@@ -106,6 +106,8 @@ def read_dropped(
 ) -> tuple[DroppedTransaction, ...]:
     """Return what was dropped in the finished directory *folder*, which has the segments *prefixes*. *at_end* is the
     producer state after them. Raises CorruptFile, OSError."""
+    from tierd.reader.segments.local_files import read_txn_index
+
     found = open_transactions(at_end)
     for at, (before, after) in enumerate(pairwise(prefixes)):
         if before.stop < after.base:

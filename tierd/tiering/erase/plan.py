@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
@@ -11,7 +12,9 @@ from tierd.reader.segments.append_time import latest_plausible_ms
 from tierd.remote.format.documents import Id
 from tierd.storage.format.file_names import is_topic
 from tierd.storage.view import SegmentView
-lazy from tierd.tiering.interface.command_results import CommandProgress, ProgressCallback
+
+if TYPE_CHECKING:
+    from tierd.tiering.interface.command_results import ProgressCallback
 
 
 class RemainderKind(StrEnum):
@@ -228,6 +231,8 @@ def _spans(segments: Iterable[SegmentView]) -> list[Span]:
 # --- The progress of an erasure, which advances by whole partitions.
 class EraseProgress:
     def __init__(self, partitions: Sequence[ErasedPartition], report: ProgressCallback) -> None:
+        from tierd.tiering.interface.command_results import CommandProgress
+
         self._report = report
         segments, size_bytes = sum(p.segments for p in partitions), sum(p.bucket_bytes for p in partitions)
         self._current = CommandProgress(0, segments, 0, size_bytes)

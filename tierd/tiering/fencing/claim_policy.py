@@ -9,6 +9,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -25,7 +26,9 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.interface.options import OpenRequest, Role, TiererOptions
 from tierd.tiering.interface.repairs import RULES, Deadline, Repair, RepairKind
 from tierd.tiering.startup.run_record import Run, build_claim, is_own_fence
-lazy from tierd.tiering.startup.bucket_reconciler import Reconciliation
+
+if TYPE_CHECKING:
+    from tierd.tiering.startup.bucket_reconciler import Reconciliation
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,6 @@ from tierd.remote.format.claims import ClaimHolder
 from tierd.remote.format.views import Claim, ClaimState, RemotePartition, TopicOrigin, Waiting, WaitReason
 from tierd.storage.view import PartitionView
 from tierd.tiering.interface.repairs import HostState, Repair, RepairKind
-lazy from tierd.kafka_client.client_properties import load_source_properties
 
 
 # --- The settings and the source's state that a mirror's broker process sends to the tierer.
@@ -36,6 +35,8 @@ class MirrorOptions:
 
 
 def mirror_options(mirror: Mirror) -> MirrorOptions:
+    from tierd.kafka_client.client_properties import load_source_properties
+
     client = load_source_properties(mirror)
     return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client, refresh_ms=mirror.refresh_ms)
 
@@ -112,6 +113,8 @@ class WatchOptions:
 
 def watch_options(watch: Watch) -> WatchOptions:
     """Build the options from startup settings, in which all directories are resolved."""
+    from tierd.kafka_client.client_properties import load_source_properties
+
     return WatchOptions(
         log_dirs=watch.log_dirs,
         pin_dirs=watch.pin_dirs,

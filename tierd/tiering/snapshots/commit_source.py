@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
@@ -42,7 +42,9 @@ from tierd.remote.format.commit_history import (
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import BatchHeader, check_crc
 from tierd.storage.format.records import iter_records
-lazy from tierd.protocol.offset_records import CommitKey, decode_commit, decode_key
+
+if TYPE_CHECKING:
+    from tierd.protocol.offset_records import CommitKey
 
 # --- The interface through which each mode reads `__consumer_offsets`.
 PARTITION_READ_BYTES: Final = 1 << 20
@@ -276,6 +278,8 @@ class FollowedPartition:
         return CommitBatch(header.base_offset, header.max_timestamp_ms, *producer, tuple(changed))
 
     def _decode_offsets(self, header: BatchHeader, batch: memoryview) -> Iterator[CommittedOffset]:
+        from tierd.protocol.offset_records import decode_commit
+
         for record in iter_records(batch, header, self._where):
             if not record.key or (key := _select_key(record.key, self.selection)) is None:
                 continue
@@ -322,6 +326,8 @@ class FollowedPartition:
 
 @lru_cache(maxsize=16_384)
 def _select_key(raw: bytes, selection: CommitFilter) -> CommitKey | None:
+    from tierd.protocol.offset_records import CommitKey, decode_key
+
     key = decode_key(raw, OFFSETS_TOPIC)
     if isinstance(key, CommitKey) and is_archived_by_name(key.topic, selection.include, selection.exclude):
         return key

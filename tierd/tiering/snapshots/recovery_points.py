@@ -25,7 +25,6 @@ from tierd.status.text import format_wait, shorten
 from tierd.storage.view import PartitionView
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import SourceState
-lazy from tierd.status.recovery_point import HoldCause
 
 # --- Keeps timestamped samples of each partition's high watermark. No I/O; event loop only.
 # Record timestamps are set by clients, so they do not show how long a record has waited for its upload. These samples
@@ -290,6 +289,8 @@ def list_waits(
 
 def _describe(waiting: Waiting | None, view: PartitionView | None) -> tuple[str, str]:
     if waiting is None:
+        from tierd.status.recovery_point import HoldCause
+
         return HoldCause.NEXT_REPORT, "nothing was waiting for upload at the last report"
     if waiting.reason is WaitReason.ACTIVE and view is not None:
         limit_ms = view.settings.tierd_archive_max_age_ms

@@ -36,7 +36,6 @@ from tierd.remote.object_keys import NoticeKey
 from tierd.status.problems import OpenNotice
 from tierd.tiering.context.tierer_context import TiererContext
 from tierd.tiering.interface.options import choose_report_intervals_ms
-lazy from tierd.tiering.snapshots.commit_archiver import CommitArchiver
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +44,8 @@ class NodeReportWriter(ABC):
     """Schedules the writes and records their failures. Each mode supplies the content."""
 
     def __init__(self, context: TiererContext) -> None:
+        from tierd.tiering.snapshots.commit_archiver import CommitArchiver
+
         self.context = context
         self._started_ms = context.clock.now_ms()
         self.commits = CommitArchiver(context)

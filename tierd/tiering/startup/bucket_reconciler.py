@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
+from types import MappingProxyType
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
@@ -664,7 +665,7 @@ def _to_head_repair(stored: StoredHead) -> Repair:
     return Repair(RepairKind.REWRITE_HEAD, stored.head.topic, stored.head.topic_id, stored.head.partition)
 
 
-def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = frozendict()) -> list[TopicState]:
+def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = MappingProxyType({})) -> list[TopicState]:
     """Return all topics of the bucket, including deleted ones, with all partitions that any owner has created.
 
     A topic without a topic file is marked as adopted, so that its lost settings default to unlimited retention.

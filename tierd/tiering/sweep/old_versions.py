@@ -35,7 +35,6 @@ from tierd.remote.object_keys import (
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.stores.factory import Bucket
 from tierd.tiering.sweep.orphans import AgeGuard, KnownPartitions, is_probe, look_up
-lazy from tierd.reader.versions.damage_search import find_damage, read_purge_record
 
 log = logging.getLogger(__name__)
 
@@ -284,6 +283,8 @@ def begin_wal_purge(catalog: Catalog, url: str, epoch: int, now_ms: int) -> None
 
 def search_damage(bucket: Bucket, reader: VersionReader, purge: WalPurge, guard: AgeGuard) -> WalPurge:
     """Extend the record up to the age guard. A full purge has destroyed the evidence of the time that it covers."""
+    from tierd.reader.versions.damage_search import read_purge_record
+
     stored, _ = read_purge_record(bucket, reader)
     known = replace(
         purge.record,
@@ -304,6 +305,8 @@ def iter_old_wal_versions(reader: VersionReader, keys: Keys, purge: WalPurge) ->
 # --- The first step of a purge: search the new part of the bucket's history for damage, and record it. Blocking.
 def update_purge_record(bucket: Bucket, reader: VersionReader, guard: AgeGuard, *, dry: bool) -> PurgeRecord:
     """Return a record that allows purging up to the age guard. Unless *dry*, it is in the bucket by then."""
+    from tierd.reader.versions.damage_search import read_purge_record
+
     record, etag = read_purge_record(bucket, reader)
     record = extend_search(bucket, reader, record, guard)
     if not dry:
@@ -319,5 +322,7 @@ def extend_search(bucket: Bucket, reader: VersionReader, record: PurgeRecord, gu
     until_ms = min(guard.now_ms - guard.age_ms + DAMAGE_MARGIN_MS, guard.now_ms)
     if until_ms <= record.searched_to_ms:
         return record
+    from tierd.reader.versions.damage_search import find_damage
+
     found = find_damage(bucket, reader, record.searched_to_ms, until_ms)
     return replace(record, searched_to_ms=until_ms, damage=tuple(merge_damage([*record.damage, *found])))

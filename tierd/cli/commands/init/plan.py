@@ -39,7 +39,6 @@ from tierd.config.modes import mode_of, source_of
 from tierd.config.serving import load_for_serving
 from tierd.config.topic_definitions import add_unit
 from tierd.config.unknown_names import FILE_TABLES, find_field, find_table
-lazy from tierd.recovery.protection import list_listener_problems
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 _DROP_IN_NAME = "init.conf"
@@ -79,6 +78,8 @@ class Plan:
 
 def make_plan(options: CommandLineOptions, program: Program, directory: Path | None, user: str | None) -> Plan:
     """Plan a new installation, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
+    from tierd.recovery.protection import list_listener_problems
+
     report = load_for_serving(_with_default_directories(options)).reject_refusals()
     given = _require_supported_mode(report.require_settings())
     if problems := list_listener_problems(given, None):

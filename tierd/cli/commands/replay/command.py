@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -52,7 +52,9 @@ from tierd.recovery.restore.topic_selection import Refusals
 from tierd.recovery.thaw.needed_objects import NeededObjects
 from tierd.remote.format.topic_files import list_topic_keys
 from tierd.status.text import age, size
-lazy from tierd.recovery.replay.consistent_cut import ReplayCut
+
+if TYPE_CHECKING:
+    from tierd.recovery.replay.consistent_cut import ReplayCut
 
 _MAX_TIMEOUT_MS = 1_800_000
 _MAX_REPLICAS = 32_767
@@ -290,6 +292,8 @@ class _ReplayCommand:
         return wanted
 
     def _create_cut(self, reader: ArchiveReader) -> ReplayCut:
+        from tierd.recovery.replay.consistent_cut import ReplayCut
+
         options = self._options
         return ReplayCut(
             reader,

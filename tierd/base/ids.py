@@ -8,6 +8,7 @@ from typing import Self
 
 ID_BYTES = 16
 ID_CHARS = 22
+_FROM_URL_SAFE = str.maketrans("-_+/", "+/??")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -33,7 +34,7 @@ class Uuid:
         if len(text) != ID_CHARS:
             raise ValueError(f"an id must have {ID_CHARS} characters, got {text!r}")
         try:
-            return cls(binascii.a2b_base64(text + "==", alphabet=binascii.URLSAFE_BASE64_ALPHABET, strict_mode=True))
+            return cls(binascii.a2b_base64(text.translate(_FROM_URL_SAFE) + "==", strict_mode=True))
         except binascii.Error as error:
             raise ValueError(f"invalid id {text!r}: {error}") from error
 

@@ -96,8 +96,9 @@ def segments_with_a_transaction_and_its_marker_are_repaired(case):
     case.ledger.topics["table"] = 1
     case.ledger.compacted.add("table")
     node.command("pause")
-    for commit, duration_s in ((False, 0), (True, 8)):
-        case.produce(node, place, transaction := Transaction(node))
+    # With these sizes, the cleaned segment has no space for the marker, so the cleaner does not join the two.
+    for commit, records, duration_s in ((False, 1, 0), (True, 2, 8)):
+        case.produce(node, place, transaction := Transaction(node), records)
         kernel.sleep(duration_s)
         transaction.end(commit=commit)
         kernel.sleep(0.5)

@@ -190,10 +190,10 @@ class Scenario(Hosts):
         topic = self.rng.choice(self.list_shared_topics())
         return topic, self.rng.randrange(self.ledger.topics[topic])
 
-    def produce(self, node, place=None, transaction=None):
+    def produce(self, node, place=None, transaction=None, records=None):
         topic, partition = place or self._choose_partition()
         daemon, held, entries = node.daemon, node.held, []
-        for _ in range(self.rng.randint(1, 3)):
+        for _ in range(records or self.rng.randint(1, 3)):
             key, value = b"k%d" % self.rng.randrange(6), f"{node.name}{next(self._serial)}".encode()
             time_ms = self.timestamps.choose(kernel.now_ms) if self.timestamps else kernel.now_ms
             entry = Entry(topic, partition, key, value, time_ms, None, bool(transaction), not transaction)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.futures import shield
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.error_codes import error_code_for, produce_error_row
@@ -536,7 +537,7 @@ class DeferredAppendQueue[Result]:
         self.last[partition] = task
         self._tasks.add(task)
         task.add_done_callback(lambda done: self._on_done(partition, done, len(copy)))
-        result = asyncio.shield(task)
+        result = shield(task)
         result.add_done_callback(_report_unexpected)
         return result
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from tierd.base.clock_guard import SAVE_INTERVAL_MS, ClockRecord, add_slow_periods, load_clock_record, save_clock_record
 from tierd.base.errors import DiskFull
 from tierd.base.files import Disk
+from tierd.base.futures import shield
 from tierd.broker.broker import Broker
 from tierd.config.state_files import CLOCK
 from tierd.daemon.tierer import messages as m
@@ -71,7 +72,7 @@ class ClockMonitor:
             self._save_due_ms = self._clock.monotonic_ms() + SAVE_INTERVAL_MS
             self._saved = self._guard.record
             self._saving = asyncio.ensure_future(self._save(self._saved))
-            await asyncio.shield(self._saving)
+            await shield(self._saving)
 
     def _is_save_due(self) -> bool:
         if self._saved is None or self._clock.monotonic_ms() >= self._save_due_ms:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError, KafkaException
 
 from tierd.base.clock import Clock
-from tierd.base.futures import consume_exception
+from tierd.base.futures import consume_exception, shield
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.cluster_connections import ClusterConnections
 from tierd.kafka_client.messages import Request, Response
@@ -255,7 +255,7 @@ class ProducerClient(ClusterConnections):
         if self._refresh is None or self._refresh.done():
             self._refresh = asyncio.create_task(self._refresh_when_due())
             self._refresh.add_done_callback(consume_exception)
-        await asyncio.shield(self._refresh)
+        await shield(self._refresh)
 
     async def _refresh_when_due(self) -> None:
         loop = asyncio.get_running_loop()

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Any, Protocol
 
 from tierd.base.errors import TierdError
+from tierd.base.futures import shield
 from tierd.remote.format.failures import Failure
 from tierd.remote.format.views import Claim, ClaimState
 
@@ -46,7 +47,7 @@ class BackgroundTasks:
 
     async def run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run *work* and return its result. Cancelling the caller does not cancel the work."""
-        return await asyncio.shield(self.spawn(work))
+        return await shield(self.spawn(work))
 
     async def drain(self, timeout_s: float | None = None) -> None:
         """Wait for all tasks, including those started meanwhile. Cancel any still running after *timeout_s*."""

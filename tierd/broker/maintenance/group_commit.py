@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from tierd.base.errors import DiskFull
-from tierd.base.futures import consume_exception
+from tierd.base.futures import consume_exception, shield
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks, iter_slices, iter_yielding
@@ -381,7 +381,7 @@ class LogFlusher:
         async for group in iter_slices(partitions, group_size):
             if not self._is_closed:  # a fatal error ends the housekeeping early
                 tasks += self._start_group(group)
-        await asyncio.shield(asyncio.gather(*tasks))
+        await shield(asyncio.gather(*tasks))
 
     def close(self) -> None:
         """Wait for the fsync calls in progress."""
@@ -396,7 +396,7 @@ class LogFlusher:
         job = partition.log.durability.unflushed(active=force_active)
         if job is not None:
             task = self._running[partition] = asyncio.create_task(self._run(partition, job))
-            await asyncio.shield(task)  # a cancelled caller must not lose the outcome of an fsync
+            await shield(task)  # a cancelled caller must not lose the outcome of an fsync
         elif partition.needs_notification:
             partition.notify_tierer(self._tier)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.futures import shield
 from tierd.base.retry import Backoff
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import RepairInProgress
@@ -264,7 +265,7 @@ class LazyLoader[T]:
             task = self._tasks[index] = asyncio.create_task(self._read(index))
             task.add_done_callback(lambda done: self._done(index, done))
         # Cancelling one caller must not cancel the load for the others.
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def close(self) -> None:
         """Cancel the loads in progress."""

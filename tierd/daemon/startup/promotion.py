@@ -16,6 +16,7 @@ from threading import Event
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.files import Disk, path_exists
+from tierd.base.futures import shield
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.broker.broker import Broker
@@ -177,7 +178,7 @@ class CutStep:
         """Return whether the logs end at the cut. Raise TierdError or OSError."""
         work = asyncio.ensure_future(asyncio.to_thread(self._run))
         try:
-            return await asyncio.shield(work)
+            return await shield(work)
         except asyncio.CancelledError:  # the thread must end before the data directories are closed
             self._stopped.set()
             await asyncio.gather(work, return_exceptions=True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.futures import shield
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
@@ -212,7 +213,7 @@ class SharedResult[T]:
         task = self._task
         if task is None or (task.done() and self._clock.monotonic_ms() - self._ended_ms >= self._max_age_ms):
             task = self._task = asyncio.create_task(self._run())
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _run(self) -> T:
         try:

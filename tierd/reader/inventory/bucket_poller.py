@@ -12,7 +12,7 @@ from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.errors import ArchiveNotFound, DiskFull, TierdError
-from tierd.base.futures import consume_exception
+from tierd.base.futures import consume_exception, shield
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import Span
@@ -214,7 +214,7 @@ class BucketPoller:
             task = self._following[part] = asyncio.create_task(self._scan_if_rewritten(part))
             task.add_done_callback(lambda _: self._following.pop(part))
             task.add_done_callback(consume_exception)
-        await asyncio.shield(task)
+        await shield(task)
 
     async def _scan_if_rewritten(self, part: PartitionId) -> None:
         if (row := self._inventory.catalog.partition(part)) is None:

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 from tierd.base.errors import CorruptFile
-from tierd.base.futures import consume_exception
+from tierd.base.futures import consume_exception, shield
 from tierd.base.ids import PartitionId
 from tierd.reader.catalog.catalog import Catalog
 from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment
@@ -141,7 +141,7 @@ class PageLoader:
             if key.priority is not Priority.BACKGROUND:
                 self._awaited.add(task)
                 task.add_done_callback(self._awaited.remove)
-        await asyncio.shield(task)
+        await shield(task)
 
     async def _run_load(self, load: Callable[[], None], priority: Priority) -> None:
         async with self._slots[priority]:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tierd.base.errors import CorruptFile
+from tierd.base.futures import shield
 from tierd.base.ids import Uuid
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.remote.store import PIECE_BYTES, ByteRange
@@ -202,7 +203,7 @@ class ExtentPool:
                 self.downloads.promote(slot.download)
             slot.waiters += 1
             try:
-                await asyncio.shield(slot.loading)
+                await shield(slot.loading)
             finally:
                 slot.waiters -= 1
                 if slot.file is not None:

@@ -17,6 +17,7 @@ from typing import Any
 from crc32c import crc32c
 
 from tierd.base.errors import CorruptFile
+from tierd.base.futures import shield
 from tierd.base.ids import Uuid
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.segments.segment_objects import IndexKind, index_range, needs_whole_indexes
@@ -110,7 +111,7 @@ class RemoteIndexCache:
             _name(segment_id, IndexKind.OFFSET)
         )
         if is_large and not is_present and self.cached_boundaries(segment) is None:
-            window = await asyncio.shield(self._windows.get(segment_id) or self._start_window(segment, offset))
+            window = await shield(self._windows.get(segment_id) or self._start_window(segment, offset))
             if window.start <= offset < window.stop:
                 return window.boundaries
         return await self.boundaries(segment)
@@ -212,7 +213,7 @@ class RemoteIndexCache:
             load.task.add_done_callback(partial(self._on_loaded, key))
         elif urgent:
             self._downloads.promote(load.download)
-        return (await asyncio.shield(load.task)).value
+        return (await shield(load.task)).value
 
     def _on_loaded(self, key: tuple[Uuid, IndexKind], done: asyncio.Task[_Loaded]) -> None:
         del self._loading[key]

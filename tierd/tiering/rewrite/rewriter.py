@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.futures import shield
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.retry import Backoff
@@ -248,7 +249,7 @@ class Rewriter:
         task = asyncio.ensure_future(run_in_session())
         self._tasks.add(task)
         task.add_done_callback(self._forget_task)
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def _forget_task(self, task: asyncio.Task[RewriteResult]) -> None:
         self._tasks.discard(task)

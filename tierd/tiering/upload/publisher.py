@@ -12,6 +12,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
+from tierd.base.futures import shield
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.reader.catalog.catalog import HEADS_MS
 from tierd.reader.catalog.remote_segment import TopicState
@@ -113,7 +114,7 @@ class MetadataPublisher:
         task = asyncio.create_task(self.flush())
         self._shielded.add(task)
         task.add_done_callback(self._shielded.discard)
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def close(self) -> None:
         """Wait for the flushes whose callers are gone, because they use the catalog. Close the store first."""

@@ -107,7 +107,9 @@ class Scenario:
             settings["cleanup.policy"] = "compact"
             settings["min.cleanable.dirty.ratio"] = 0.01
             settings["delete.retention.ms"] = ledger.delete_retention_ms
-            settings["tierd.copy.lag.ms"] = rng.choice([3_000, 10_000])  # only segments without a copy are compacted
+            settings["tierd.copy.lag.ms"] = rng.choice(
+                [3_000, 10_000]
+            )  # so that segments are compacted before their upload
         ledger.topics[name] = rng.choice([1, 1, 2])
         words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
         self._command("topics", "create", name, "--partitions", ledger.topics[name], *words)

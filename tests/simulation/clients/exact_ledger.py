@@ -74,7 +74,7 @@ class ExactLedger(Ledger):
         is_beyond_size = limit_bytes is not None and log.measure_after(entry.offset) >= limit_bytes
         return is_beyond_size or super().has_expired(entry)
 
-    def _may_be_compacted(self, entry):
+    def may_be_compacted(self, entry):
         if entry.topic not in self.compacted:
             return False
         is_old_tombstone = entry.value is None and entry.appended_ms + self.delete_retention_ms <= kernel.now_ms
@@ -107,7 +107,7 @@ class ExactLedger(Ledger):
             wrong = [record for record in records if record not in expected] or "records twice or out of order"
             raise Violation(f"13: {reader} returned {wrong} for {offsets} of {place}")
         for record, entry in expected.items():
-            if record not in found and not (self._may_be_compacted(entry) or entry.damaged_by):
+            if record not in found and not (self.may_be_compacted(entry) or entry.damaged_by):
                 raise Violation(f"13: {reader} lacks {entry} in {offsets}")
 
     def check_final_values(self, reader, place, records):

@@ -16,6 +16,7 @@
 | `applications` | Exactly-once applications, and their offsets and results after a recovery |
 | `wal` | The write-ahead log: its objects, what clients were promised, and recoveries |
 | `source_audit`, `promotion` | Whether every offset of the source is accounted for; the checks after a promotion |
+| `rewriting`, `key_erasing`, `key_erasure_ledger` | Merges, compactions and erasures of keys, with their checks |
 | `watch_uploads` | Whether Kafka has acknowledged and decided the records that a leader uploads |
 | `clients`, `watch_pins` | Producers and consumers with an exact ledger; whether a pin could have prevented a loss |
 | `target`, `thresholds`, `timestamps` | The cluster that a replay writes to; small pages and windows; record times |

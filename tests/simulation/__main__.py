@@ -24,8 +24,14 @@ from simulation.seed_pool import run_forked
 _MODULES = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
 _WITHOUT_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror", "mirror_apps", "mirror_mishaps")
 _WITH_REWRITES = ("own", "own_mishaps", "mirror", "mirror_mishaps", "mirror_apps", "watch", "watch_apps")
-SCENARIOS = [*_MODULES, *(f"{name}-wal" for name in _WITHOUT_WAL), *(f"{name}+rewrites" for name in _WITH_REWRITES)]
-"""A name that ends with "-wal" runs with the write-ahead log turned off. For "+rewrites", see `rewriting.py`."""
+_WITH_KEYS = tuple(f"{mode}{kind}" for mode in ("own", "mirror") for kind in ("", "_mishaps", "_wal", "_versions"))
+SCENARIOS = [
+    *_MODULES,
+    *(f"{name}-wal" for name in _WITHOUT_WAL),
+    *(f"{name}+rewrites" for name in _WITH_REWRITES),
+    *(f"{name}+keys" for name in _WITH_KEYS),
+]
+"""With "-wal", the write-ahead log is turned off. For "+rewrites" and "+keys", see `rewriting` and `key_erasing`."""
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
@@ -51,7 +57,7 @@ def parse_arguments():
 
 
 def import_scenario(name):
-    return importlib.import_module(f"simulation.{name.removesuffix('-wal').removesuffix('+rewrites')}_scenario")
+    return importlib.import_module(f"simulation.{name.removesuffix('-wal').partition('+')[0]}_scenario")
 
 
 def list_cases():
@@ -91,7 +97,7 @@ def format_trace(root, *, is_full):
 
 
 def simulate(scenario, seed, arguments, root):
-    from simulation import rewriting, safety_rules, thresholds
+    from simulation import key_erasing, rewriting, safety_rules, thresholds
     from simulation.wal.setup import disable_wal, vary_wal
 
     runtime.on_signal(signal.SIGALRM, fail_endless_seed)
@@ -107,7 +113,10 @@ def simulate(scenario, seed, arguments, root):
         vary_wal(random.Random(f"wal {seed}"))
 
     def run_seed():
-        if scenario.endswith("+rewrites"):
+        name, _, variant = scenario.partition("+")
+        if variant == "keys":
+            key_erasing.install(random.Random(f"keys {seed}"))
+        if variant == "rewrites" or (variant == "keys" and name in _WITH_REWRITES and seed % 2):
             rewriting.install(random.Random(f"rewrites {seed}"), scenario)
         run(random.Random(seed), root)
 

@@ -14,8 +14,8 @@
 
 Guarantees 8 to 10 are in `operations.py`, 12 in `watch_pins.py`, 13 in `clients`, 14 in `applications`, and 15 to 17
 in `versions`. Guarantee 18 is in `retention/checks.py`, 19 to 23 are in `wal`, 24 to 26 in `survivors`, 27 in
-`promise_monitor.py`, 28 in `progress.py`, 29 in `routine.py`, and 30 in `rewriting.py`. Only typed fields count as
-reports, never the text of a message.
+`promise_monitor.py`, 28 in `progress.py`, 29 in `routine.py`, 30 in `rewriting.py`, and 31 in `key_erasing.py`. Only
+typed fields count as reports, never the text of a message.
 """
 
 import math

@@ -69,6 +69,8 @@ class Ledger:
         """The highest offset that an erasure has named, by topic and partition."""
         self.deletions = defaultdict(list)
         """The DeleteRecords requests in own mode: the offset, and the start of the daemon. They spare later owners."""
+        self.key_erasures = []
+        """A `KeyErasure` for each run of `tierd erase --key`."""
         self.takeovers = []
         """The start time and the node of each takeover."""
         self.observers = []
@@ -113,7 +115,11 @@ class Ledger:
             )
             or self.has_expired(entry)
             or self.may_be_compacted(entry)
+            or self.may_have_erased_key(entry)
         )
+
+    def may_have_erased_key(self, entry):
+        return any(erasure.may_remove(entry) for erasure in self.key_erasures)
 
     def had_transactions(self, topic):
         return any(entry.transaction is not None for entry in self.entries.values() if entry.topic == topic)

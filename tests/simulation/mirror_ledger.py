@@ -64,8 +64,10 @@ class MirrorLedger(ClusterLedger):
         return history
 
     def list_histories(self, topic):
-        histories = (qualify(topic.name, topic_id) for topic_id in self._list_history_ids(topic.id))
-        return [history for history in histories if history in self.sources]
+        return [history for history in self.list_possible_histories(topic) if history in self.sources]
+
+    def list_possible_histories(self, topic):
+        return [qualify(topic.name, topic_id) for topic_id in self._list_history_ids(topic.id)]
 
     def is_lost_without_trace(self, partition, item):
         """Kafka deleted the topic before it answered the Fetch request that was waiting for the record."""

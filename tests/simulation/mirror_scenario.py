@@ -11,6 +11,7 @@ from simulation.data_disk import DataDisk
 from simulation.kafka.cluster import Removal
 from simulation.kafka.workload import Workload
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import MirrorKeyEraser
 from simulation.mirror_ledger import MirrorLedger
 from simulation.operations import Operations
 from simulation.programs import Node
@@ -85,6 +86,7 @@ class Scenario(ClusterHosts):
         self.ledger = MirrorLedger(self.cluster, self.bucket, list_history_ids)
         self.checker = Checker(self.ledger, self.bucket, self.ledger.add_history)
         PromiseMonitor(self.ledger, self.bucket)
+        self.key_eraser = MirrorKeyEraser(self)
         settings = {
             **self.choose_index_settings(),
             "mirror.refresh.interval.ms": rng.choice([2_000, 10_000, 60_000, 60_000]),
@@ -117,7 +119,7 @@ class Scenario(ClusterHosts):
         self.prefill()
         self.begin_archiving(self._start_first_mirror)
         actors = [self.repeat(rng.choice([0.2, 0.4]), self._step_kafka), self.repeat(40, self.read)]
-        actors += [self.repeat(2, self.supervise), *operations.start(self.repeat)]
+        actors += [self.repeat(2, self.supervise), *operations.start(self.repeat), *self.key_eraser.start()]
         for node in self.nodes:
             actors += [self.repeat(3, self.observe, node), self.repeat(rng.choice([5, 20]), self.operate, node)]
         for event in self.choose_events():
@@ -389,6 +391,7 @@ class Scenario(ClusterHosts):
         self.pass_day()
         kernel.sleep(12)
         node.command("sweep")
+        self.key_eraser.finish(node)
         node.command("evict")
         kernel.sleep(12)
         self.ledger.follow_heads()

@@ -77,7 +77,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         actors += [self.repeat(2, self._write_with(self.transact), node)] if rng.random() < 0.4 else []
         actors += [self.repeat(10, self._write_with(self.commit), node), self.repeat(1, self.supervise)]
         actors += [self.repeat(rng.choice([2, 8, 20]), self.operate, node), self.repeat(25, self.read)]
-        actors.append(self.repeat(15, operations.use_archive))
+        actors += [self.repeat(15, operations.use_archive), *self.key_eraser.start()]
         for action in self.workload.list_actions() if self.workload else ():
             actors.append(self.repeat(rng.choice([1, 4]), self._write_with(action), node))
         for event in self.choose_events():

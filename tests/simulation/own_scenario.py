@@ -10,6 +10,7 @@ from simulation.checker import Checker
 from simulation.hosts import Hosts
 from simulation.kafka.formats import Batch, Record
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import OwnKeyEraser
 from simulation.ledger import Entry, Ledger
 from simulation.operations import Operations
 from simulation.programs import Node
@@ -31,7 +32,6 @@ class Owner(Node):
     def __init__(self, name, root, bucket, settings, ledger):
         super().__init__(name, root, bucket, settings)
         self.ledger = ledger
-        self.started_ms = 0
         self.was_rolled_back = False
         """Such a host may take writes before it reaches the bucket. It then quarantines them, and must report that."""
         self._held = None
@@ -40,7 +40,6 @@ class Owner(Node):
     def start(self, *flags):
         """Only a takeover may discard records. After an ordinary restart, those that have gone count as evicted."""
         self.crash()
-        self.started_ms = kernel.now_ms
         if flags and "--lost" not in flags:
             self._held = None
             self.ledger.takeovers.append((kernel.now_ms, self.name))
@@ -125,6 +124,7 @@ class Scenario(Hosts):
         self.ledger = Ledger()
         self.checker = Checker(self.ledger, self.bucket)
         PromiseMonitor(self.ledger, self.bucket)
+        self.key_eraser = OwnKeyEraser(self)
         settings = {
             "auto.create.topics.enable": "false",
             "log.retention.check.interval.ms": rng.choice([2_000, 10_000]),
@@ -153,7 +153,7 @@ class Scenario(Hosts):
         actors = [self.repeat(rng.choice([0.3, 0.6, 6]), self.produce, node) for node in self.nodes]
         actors += [self.repeat(rng.choice([0.5, 2, 8]), self.operate, node) for node in self.nodes]
         actors += [self.repeat(2, self.transact, node) for node in self.nodes if rng.random() < 0.4]
-        actors += [self.repeat(25, self.read), *operations.start(self.repeat)]
+        actors += [self.repeat(25, self.read), *operations.start(self.repeat), *self.key_eraser.start()]
         for _ in range(rng.randint(4, 14)):
             kernel.sleep(rng.choice([0.1, 3, 6, 12]) * rng.random())
             event = rng.choice(events)
@@ -422,6 +422,7 @@ class Scenario(Hosts):
             if node.is_ready:
                 node.command("sweep")
         self._upload_everything(owner)
+        self.key_eraser.finish(owner)
         owner.command("evict")
 
         def rebuild_and_fetch():

@@ -9,6 +9,7 @@ from simulation.bucket import MAX_DELAY_S
 from simulation.data_disk import DataDisk
 from simulation.hosts import Hosts
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import WalKeyEraser
 from simulation.programs import Node
 from simulation.progress import accept_gaps, require_progress
 from simulation.promise_monitor import PromiseMonitor
@@ -50,6 +51,7 @@ class Scenario(Hosts):
         self._deletions = []
         """The daemon and the entries of each acknowledged deletion."""
         PromiseMonitor(self.ledger, self.bucket)
+        self.key_eraser = WalKeyEraser(self)
         self.bucket.observers.append(self._note_object)
         target_clients.connect()
 
@@ -109,7 +111,7 @@ class Scenario(Hosts):
         }
         pairs = intervals_s.items()
         actors = [self.repeat(each_s, partial(act, action), node) for action, each_s in pairs for node in self.nodes]
-        return [*actors, self.repeat(25, self._check_live_bucket)]
+        return [*actors, self.repeat(25, self._check_live_bucket), *self.key_eraser.start()]
 
     # --- the operator ------------------------------------------------------------------------------------------------
     def _supervise(self):
@@ -323,14 +325,14 @@ class Scenario(Hosts):
     def upload_segments(self, node):
         node.command("copy", "--roll", "--wait", "--timeout", "10s")
 
-    def _list_served(self, node, topic):
+    def list_served(self, node, topic):
         """Return the committed entries that the daemon is known to have."""
         own = (entry for entry, daemon in self.clients.acknowledged.items() if daemon is node.daemon)
         return [entry for entry in (*own, *self.ledger.promised) if entry.topic == topic]
 
     def delete_records(self, node):
         place = self.clients.choose_place()
-        served = [entry for entry in self._list_served(node, place[0]) if entry.partition == place[1]]
+        served = [entry for entry in self.list_served(node, place[0]) if entry.partition == place[1]]
         if not served:
             return
         offset = self.rng.choice(served).offset + 1
@@ -362,12 +364,12 @@ class Scenario(Hosts):
         if len(self.ledger.topics) - len(self.ledger.deleted_topics) > 1:
             self.ledger.deleted_topics.add(topic)
             if node.command("topics", "delete", topic, "--yes")[0] == 0:
-                self._deletions.append((node.daemon, self._list_served(node, topic)))
+                self._deletions.append((node.daemon, self.list_served(node, topic)))
 
     def erase(self, node, topic=None):
         """If the command fails, the daemon may complete the erasure later."""
         ledger, topic = self.ledger, topic or self.clients.choose_place()[0]
-        served = self._list_served(node, topic)
+        served = self.list_served(node, topic)
         ledger.erasing = topic
         code, result = node.command("erase", topic, "--yes", timeout_s=60)
         ledger.erasing = None
@@ -447,6 +449,7 @@ class Scenario(Hosts):
         check = partial(ledger.check, is_damaged=bool(damaged) and is_lost)
         check(partial(recoveries.consume, node, list(ledger.transactions), INPUT))
         checks.require_cleanup(node)
+        self.key_eraser.finish(node)
         check(partial(recoveries.restore, self.bucket.snapshot()))
         if (report := readers.verify(self.bucket.snapshot()))["verdict"] == "FAILURE":
             raise Violation(f"4: verify fails, although all losses are accepted: {report}")

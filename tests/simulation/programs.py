@@ -218,6 +218,7 @@ class Node:
             **settings,
         }
         self.daemon = None
+        self.started_ms = 0
         self.kept_offsets_ms = 0
         """When it last took the bucket over with group offsets of its own, instead of those in the bucket."""
         self.last_output = ""
@@ -247,6 +248,7 @@ class Node:
     def start(self, *flags):
         """Start the daemon, without waiting for it."""
         self.crash()
+        self.started_ms = kernel.now_ms
         kernel.record(self.name, f"tierd serve {' '.join(map(str, flags))}")
         settings = [word for key, value in self.settings.items() for word in ("--set", f"{key}={value}")]
         where = *self.location, "--remote", self.bucket.url

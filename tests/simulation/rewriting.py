@@ -1,7 +1,7 @@
 """Makes any scenario merge and compact all the time, and checks guarantee 30 at each replacement.
 
 30. A replacement changes no record and no outcome of a transaction, and keeps the committed state of every key. Unless
-    the archive is compacted, it keeps every batch.
+    the archive is compacted, it keeps every batch. Guarantee 31 covers the keys that are erased.
 """
 
 import struct
@@ -12,6 +12,7 @@ import zstandard
 from simulation import own_scenario, programs, thresholds
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
+from simulation.key_erasing import KeyEraser
 from simulation.watch_ledger import ClusterLedger
 from tierd.base.errors import TierdError
 from tierd.reader.catalog.unloaded_pages import NotLoaded
@@ -72,12 +73,14 @@ def _check(live, old, new, *, may_compact):
     where = f"30: the rewrite {new[0].remote.log_key}"
     is_merge = [batch.raw for batch in before] == [batch.raw for batch in after]
     kernel.count("rewrite checked: merge" if is_merge else "rewrite checked: compaction")
-    if not is_merge and not may_compact:
+    topic = new[0].remote.log_key.partition("/")[0][:-23]
+    erased = {key for name, key in KeyEraser.requested if name == topic}
+    if not (is_merge or may_compact):
         kernel.fail(f"{where} has other batches than its sources")
     before, after = _read_outcomes([*rest, *before]), _read_outcomes([*rest, *after])
     if changed := after.items() - before.items():
         kernel.fail(f"{where} adds or changes {min(changed)}")
-    if changed := _read_state(before).items() ^ _read_state(after).items():
+    if changed := _read_state(before, erased).items() ^ _read_state(after, erased).items():
         kernel.fail(f"{where} changes the state of {changed}")
 
 
@@ -100,6 +103,6 @@ def _read_outcomes(batches):
     return outcomes
 
 
-def _read_state(outcomes):
+def _read_state(outcomes, erased):
     finals = {record.key: record for record in sorted(outcomes, key=lambda one: one.offset) if outcomes[record]}
-    return {key: record for key, record in finals.items() if record.value is not None}
+    return {key: record for key, record in finals.items() if record.value is not None and key not in erased}

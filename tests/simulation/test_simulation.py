@@ -229,6 +229,14 @@ def test_seeds_with_rewrites_pass():
     assert {"rewrite checked: merge", "rewrite checked: compaction"} <= counted
 
 
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_seeds_with_erasures_of_keys_pass():
+    results = simulate(*(f"{name}:1-2" for name in SCENARIOS if name.endswith("+keys")))
+    assert_passed(results)
+    assert any("erasure of keys: succeeded" in result["counts"] for result in results)
+
+
 @pytest.mark.slow
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
     (result,) = simulate("case:owner_evicts_during_takeover", "--disable", "own-fence")

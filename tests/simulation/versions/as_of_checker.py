@@ -115,10 +115,14 @@ class AsOfChecker:
         return write.key.startswith(objects.FOLDER) and write.has_own_content and not self._store.has_version(write)
 
     def _is_erased_wal_object(self, write):
-        """An erasure must destroy each WAL object with one of its records (guarantee 22), whatever else that has."""
+        """An erasure must destroy each WAL object with one of its records (guarantee 22), whatever else that has.
+
+        That of a key destroys each one with an earlier record of its topic.
+        """
         if not self._is_purged_wal_object(write):
             return False
-        return any(self._ledger.entries[record.value].is_erased for record in objects.decode(write.content.data))
+        entries = (self._ledger.entries[record.value] for record in objects.decode(write.content.data))
+        return any(entry.is_erased or entry.damaged_by for entry in entries)
 
     def _check_records(self, result):
         for (topic, partition, offset), value in result.records.items():
@@ -135,7 +139,7 @@ class AsOfChecker:
             return
         if not result.missing.covers(*place):
             raise Violation(f"15: {entry} is silently omitted by {result}")
-        if not self._may_be_purged(time_ms):
+        if not self._may_be_purged(time_ms) and entry.damaged_by is None:
             raise Violation(f"15: no purge may have touched {entry}, but it is missing from {result}")
 
     def _may_be_purged(self, time_ms):

@@ -1,19 +1,19 @@
 """The daemons of each mode, with a producer and a consumer group. Kafka has no faults, so the ledger is exact."""
 
-from itertools import count
+from itertools import count, cycle
 
 from simulation import kafka_client, kafka_hosts
 from simulation.kafka.cluster import Cluster
 from simulation.kafka.formats import Batch, Record
 from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import kernel
+from simulation.key_erasing import KeyEraser
 from simulation.ledger import Entry
 from simulation.programs import Node
 from simulation.source_client import Network, connect_source
 from simulation.watch_scenario import Watcher
 
 GROUP = "billing"
-_KEY = b"key"
 _SEGMENT_BYTES = 200
 
 
@@ -25,6 +25,10 @@ def _choose_log_settings(rng):
     }
 
 
+def _cycle_keys():
+    return cycle([b"key"] if KeyEraser.rng is None else [b"k0", b"k1", b"k2"])
+
+
 class OwnDeployment:
     """`produce` and `commit` raise OSError."""
 
@@ -34,7 +38,7 @@ class OwnDeployment:
         self._ledger = ledger
         self._node = Node("a", bucket.root, bucket, settings | _choose_log_settings(rng))
         self._node.settings["auto.create.topics.enable"] = "false"
-        self._serial = count()
+        self._serial, self._keys = count(), _cycle_keys()
         self.nodes = [self._node]
 
     def set_up(self):
@@ -47,7 +51,8 @@ class OwnDeployment:
         node.start()
 
     def produce(self, topic, partition):
-        entry = self._ledger.add(Entry(topic, partition, _KEY, b"a%d" % next(self._serial), kernel.now_ms))
+        entry = self._ledger.add(Entry(topic, partition, next(self._keys), b"a%d" % next(self._serial), kernel.now_ms))
+        entry.appended_ms, entry.node = kernel.now_ms, self._node.name
         record = Record(0, entry.timestamp_ms, entry.key, entry.value)
         batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=entry.timestamp_ms)
         entry.offset = kafka_client.produce(self._node, topic, partition, batch)
@@ -63,6 +68,7 @@ class _KafkaDeployment:
 
     def __init__(self, rng, root, ledger, brokers):
         self._ledger = ledger
+        self._keys = _cycle_keys()
         self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=1_000)
         self._topics = {name: self.cluster.create_topic(name, count) for name, count in ledger.topics.items()}
         self._coordinator = GroupCoordinator(self.cluster)
@@ -75,10 +81,12 @@ class _KafkaDeployment:
             node.wait_until_ready()
 
     def produce(self, topic, partition):
-        (item,) = self.cluster.produce(self._topics[topic].partitions[partition], [_KEY], roll_bytes=_SEGMENT_BYTES)
+        place = self._topics[topic].partitions[partition]
+        (item,) = self.cluster.produce(place, [next(self._keys)], roll_bytes=_SEGMENT_BYTES)
         self._replicate()
         offset, timestamp_ms, key, value = item.record
         entry = Entry(topic, partition, key, value, timestamp_ms, offset, acknowledged_ms=kernel.now_ms)
+        entry.appended_ms = kernel.now_ms
         return self._ledger.add(entry)
 
     def commit(self, topic, partition, offset):

@@ -70,8 +70,21 @@ def _is_needed(key, own_objects, ledger):
 
 def check_needed_versions_kept(store, ledger):
     for write in list_harmful_writes(store, ledger):
-        if not store.has_version(write.previous):
+        if not store.has_version(write.previous) and not _is_replaced_by_erasure(store, ledger, write.key):
             raise Violation(f"17: {write.previous} was purged, although the foreign client superseded it")
+
+
+def _is_replaced_by_erasure(store, ledger, key):
+    """An erasure of keys destroys the versions of a replaced segment. Others must have the records that it keeps."""
+    folder, log = key.rpartition("/")[0], f"{key.rpartition('.')[0]}.log"
+    if not any(key.startswith(f"{erasure.topic}-") for erasure in ledger.key_erasures):
+        return False
+    own = (write for write in store.journal if write.content and not write.is_foreign)
+    logs = [write for write in own if write.key.startswith(f"{folder}/") and write.key.endswith(".log")]
+    lost = {value for write in logs if write.key == log for _, value in read_values(write.content.data)}
+    others = (write for write in logs if write.key != log and store.has_version(write))
+    lost -= {value for write in others for _, value in read_values(write.content.data)}
+    return all(ledger.may_be_deleted(ledger.entries[value], kernel.now_ms) for value in lost)
 
 
 def _deletes_record_of_erasure(store, write):

@@ -5,6 +5,7 @@ from contextlib import suppress
 from simulation.bucket import MAX_DELAY_S
 from simulation.hosts import Hosts
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import VersionsKeyEraser
 from simulation.versions.as_of_checker import AsOfChecker
 from simulation.versions.bucket import VersionedBucket
 from simulation.versions.foreign_client import ForeignClient
@@ -39,6 +40,7 @@ class Scenario(Hosts):
         self._foreign_client = ForeignClient(rng, self._store)
         self._has_purges = rng.random() < 0.85
         self._is_damaged = False
+        self._key_eraser = VersionsKeyEraser(self)
 
     def run(self):
         rng = self.rng
@@ -83,6 +85,8 @@ class Scenario(Hosts):
         if rng.random() < 0.4:
             self._erase(rng.choice(self.nodes))
         self._produce(rng.choice([0, 6]))
+        if self._key_eraser.rng is not None and self._key_eraser.rng.random() < 0.7:
+            self._key_eraser.erase_in(self.nodes[0], "events", is_intact=not self._is_damaged)
 
     def _produce(self, records):
         for topic in self.rng.choices(list(self.ledger.topics), k=records):

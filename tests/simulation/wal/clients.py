@@ -25,6 +25,8 @@ class Transaction:
 class Clients:
     """Methods raise OSError, and do not repeat a request."""
 
+    keys = (b"k",)
+
     def __init__(self, rng, ledger):
         self._rng, self._ledger = rng, ledger
         self._serial = count()
@@ -42,9 +44,12 @@ class Clients:
 
     def _send(self, node, place, transaction=None, count=None):
         values = [f"{node.name}{next(self._serial)}".encode() for _ in range(count or self._rng.randint(1, 3))]
-        entries = [self._ledger.add(Entry(*place, b"k", value, kernel.now_ms)) for value in values]
+        keys = (self.keys[int(value[1:]) % len(self.keys)] for value in values)
+        entries = [Entry(*place, key, value, kernel.now_ms) for key, value in zip(keys, values, strict=True)]
+        for entry in map(self._ledger.add, entries):
+            entry.appended_ms, entry.run_started_ms, entry.node = kernel.now_ms, node.started_ms, node.name
         fields = self._add_to_transaction(transaction, place, entries) if transaction else {}
-        records = tuple(Record(at, kernel.now_ms, b"k", value) for at, value in enumerate(values))
+        records = tuple(Record(at, kernel.now_ms, entry.key, entry.value) for at, entry in enumerate(entries))
         batch = Batch(
             base=0, stop=len(values), leader_epoch=0, records=records, max_timestamp_ms=kernel.now_ms, **fields
         )

@@ -36,7 +36,7 @@ class WalLedger(Ledger):
 
     def is_removable(self, entry):
         is_deleted = entry.topic in self.deleted_topics or entry.topic == self.erasing
-        return is_deleted or entry.removed_by is not None or self.has_expired(entry)
+        return is_deleted or entry.removed_by is not None or self.has_expired(entry) or self.may_have_erased_key(entry)
 
     def waive_atomicity(self):
         """A power failure may split the transactions with a cached topic for which nothing is promised yet."""

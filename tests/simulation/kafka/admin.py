@@ -138,7 +138,10 @@ class AdminClient:
         return {k: SimpleNamespace(name=k, value=v, source=source, is_sensitive=False) for k, v in settings.items()}
 
     def _find_end(self, name: Any, spec: Any, isolation: IsolationLevel | None) -> Any:
-        partition = self._find_topic(name.topic).partitions[name.partition]
+        partitions = self._find_topic(name.topic).partitions
+        if name.partition >= len(partitions):  # the topic was created again with fewer
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+        partition = partitions[name.partition]
         state = partition.known[self._connect().id]
         if self._cluster.brokers[state.leader] not in self._list_reachable():
             raise KafkaException(KafkaError(KafkaError._TRANSPORT))

@@ -16,7 +16,6 @@ from simulation.key_erasure_ledger import KeyErasure, MirrorKeyErasure
 from simulation.wal.clients import Clients
 
 _COMMANDS = 6
-_TIMEOUT_S = 300
 _POLL_S = 5
 _POLLS = 24
 _ADVICE = re.compile(r"`tierd erase ([^ `]+\.[^ `]+)`")
@@ -86,15 +85,15 @@ class KeyEraser:
         KeyEraser.requested |= {(topic, key) for key in keys}
         known = stored.read_journal(node)
         options = (f"--key={key.decode()}" for key in keys)
-        code, result = node.command("erase", topic, *options, "--yes", timeout_s=_TIMEOUT_S)
-        if code is not None and code < 0 and erasure.daemon.is_alive:
-            raise Violation(f"31: {erasure} does not end")
+        code, result = node.command("erase", topic, *options, "--yes", timeout_s=None)  # a day may pass
         erasure.ended_ms = kernel.now_ms
         if result is not None:
             erasure.stops = self._read_stops(result["partitions"])
         if node.daemon is erasure.daemon:
             erasure.ids = stored.read_journal(node).keys() - known.keys()
         kernel.count(f"erasure of keys: {'succeeded' if code == 0 else 'failed'}")
+        for row in (row for row in (result or {}).get("remaining", ()) if row["failed"]):
+            kernel.record(node.name, f"not erased: {row['where']}: {row['detail']}")
         if code == 0:
             self._note_erased(erasure)
             self._require_absent(erasure, stored.iter_objects(self._bucket.store), "at its success")

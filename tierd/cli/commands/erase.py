@@ -28,7 +28,6 @@ _MAX_LINE_CHARS = 2_000
 _MAX_KEYS = 100_000
 _MAX_KEY_BYTES = 5 * 1024 * 1024
 """For all keys of one command, which are sent in one request."""
-_WRITE_BASE64 = "write such a key as base64:BASE64"
 
 
 @click.command("erase", epilog="Example: tierd erase orders --before 30d --data data --dry-run")
@@ -109,6 +108,8 @@ def erase(
 
 def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[Path]) -> list[bytes]:
     """Return the distinct keys. No message quotes one, because it may be logged."""
+    if "" in texts:
+        raise UsageError("--key is empty; to erase the records with an empty key, use --key-base64 ''")
     keys = [*map(os.fsencode, texts), *(_decode_key(text, "a value of --key-base64") for text in encoded)]
     keys += (key for file in files for key in _read_keys(file))
     keys = list(dict.fromkeys(keys))
@@ -125,13 +126,14 @@ def _read_keys(file: Path) -> Iterator[bytes]:
     except OSError as error:
         raise UsageError(f"cannot read the keys from {file}: {error.strerror}") from error
     except UnicodeDecodeError:
-        raise UsageError(f"cannot read the keys from {file}: it is not UTF-8; {_WRITE_BASE64}") from None
-    for number, line in enumerate(re.split(r"\r\n?|\n", text), 1):
+        raise UsageError(f"cannot read the keys from {file}: it is not UTF-8; save it as that") from None
+    for number, line in enumerate(re.split(r"(?:\r\n?|\n)\ufeff?", text), 1):  # joined files have several BOMs
         where = f"line {number} of {file}"
         if line.startswith("base64:"):
             yield _decode_key(line.removeprefix("base64:").strip(), where)
-        elif line != line.strip() or "\0" in line:
-            raise UsageError(f"{where} has a NUL, or whitespace at an end; remove it, or {_WRITE_BASE64}")
+        elif line != line.strip() or "\0" in line or line.startswith('"'):
+            remedy = "remove that, or write the key as base64:BASE64 if it is a part of it"
+            raise UsageError(f"{where} has a NUL, a quotation mark at its start, or whitespace at an end; {remedy}")
         elif line:
             yield line.encode()
 
@@ -182,7 +184,10 @@ def _describe_keys(result: Mapping[str, Any]) -> Iterator[str]:
         topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
         yield f"{row['topic']}-{row['partition']}{topic_id}: offsets below {row['erased_to']}: {_format_records(row)}"
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_records", "local_records")}
-    yield f"{'erased' if result['complete'] else 'NOT completely erased'} {keys}: {_format_records(totals)}"
+    if result["complete"] and not totals["bucket_records"] + totals["local_records"]:
+        yield f"no record was found for {keys}; unless that was erased before, check the spelling with `tierd cat`"
+    else:
+        yield f"{'erased' if result['complete'] else 'NOT completely erased'} {keys}: {_format_records(totals)}"
 
 
 def _format_records(row: Mapping[str, int]) -> str:

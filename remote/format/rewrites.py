@@ -73,6 +73,8 @@ class RewriteState:
     """The keys below this offset have been applied to all segments."""
     marks: tuple[CleanMark, ...] = ()
     """Ascending."""
+    erased_keys_to: int = 0
+    """Below this offset, a segment may have lost the records of erased keys before its upload."""
 
     @property
     def protected_end(self) -> int:

@@ -121,7 +121,8 @@ def test_key_is_erased_everywhere_while_a_producer_runs(tmp_path, capsys):
     with running(tmp_path / "new", bucket.url, "--recover", "--take-over", *SMALL) as recovered:
         assert consume(recovered) == kept
         verified = tierd(capsys, "verify", "--deep", *recovered.location_args)
-        assert verified.code == 0, verified
+        assert (verified.code, "WARNING" in verified.out + verified.err) == (0, False), verified
+        assert tierd(capsys, "verify", *recovered.location_args).code == 0
         assert search_files(tmp_path) == []
 
 
@@ -187,10 +188,27 @@ def test_mirror_does_not_fetch_the_key_again(tmp_path, capsys, start):
     assert (consume(mirror), search(host, bucket)) == (kept, [])
 
 
+def test_mirror_agrees_with_its_source_after_an_erasure_in_the_active_segment(tmp_path, capsys, start):
+    source, bucket = start(Daemon(tmp_path / "source")), in_folder(tmp_path / "bucket")
+    daemon_ops.create(source, "cards")
+    produce(source, 0, 10)
+    mirror = start(MirrorDaemon(tmp_path / "data", bucket.url, extra=SMALL, bootstrap=source.address))
+    daemon_ops.copy(mirror)
+    erase(capsys, mirror)
+    daemon_ops.copy(mirror, roll=True)
+
+    verified = tierd(capsys, "verify", "--deep", "--source", source.address, "--remote", bucket.url)
+    assert verified.code == 0, verified
+    repeated = tierd(capsys, "erase", "cards", "--yes", "--key", "misspelled", *mirror.location_args)
+    assert "no record was found for 1 key" in repeated.out
+
+
 def test_keys_file_without_a_bucket_survives_a_crash(tmp_path, capsys):
     host, keys = tmp_path / "host", tmp_path / "keys"
     host.mkdir()
-    keys.write_bytes(b"".join(b"user-%d\r\n" % number for number in range(20_000)) + b"\nbase64:" + b64encode(KEY))
+    keys.write_bytes(
+        b"".join(b"user-%d\r\n" % number for number in range(20_000)) + b"\n\xef\xbb\xbfbase64:" + b64encode(KEY)
+    )
     with running(host / "data", None, *SMALL[2:]) as daemon:
         daemon_ops.create(daemon, "cards")
         kept = produce(daemon, 0, 10)
@@ -204,7 +222,8 @@ def test_keys_file_without_a_bucket_survives_a_crash(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    "words", [("--keys-file", "/dev/null"), ("--key-base64", "secret!"), ("--key", "secret", "--before", "1d")]
+    "words",
+    [("--keys-file", "/dev/null"), ("--key", ""), ("--key-base64", "secret!"), ("--key", "secret", "--before", "1d")],
 )
 def test_invalid_keys_are_refused_without_being_shown(tmp_path, capsys, words):
     ended = tierd(capsys, "erase", "cards", "--yes", *words, "--data", str(tmp_path))
@@ -217,6 +236,7 @@ def test_invalid_keys_are_refused_without_being_shown(tmp_path, capsys, words):
         ("secret\n".encode("utf-16"), "it is not UTF-8"),
         ("secret\n".encode("utf-16-le"), "line 1 of"),
         (b"first\nsecret \n", "line 2 of"),
+        (b'"secret"\n', "line 1 of"),
     ],
 )
 def test_keys_file_that_would_erase_other_keys_than_meant_is_refused(tmp_path, capsys, content, why):

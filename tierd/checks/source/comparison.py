@@ -318,7 +318,7 @@ class _SourceCheck:
             thinned=merge_spans(
                 (row.remote.base, row.remote.next_base)
                 for _, row in table.select(lambda block: not block.has_all_records)
-                if is_thinned(row.remote.segment_id)
+                if is_thinned(row.remote.segment_id) or row.remote.base < found.evidence.erased_keys_to
             ),
         )
 

@@ -42,6 +42,8 @@ class LossEvidence:
     losses: LossMap = field(default_factory=LossMap)
     purged_to: int = 0
     """For a repartition topic, Kafka has deleted the offsets below this one."""
+    erased_keys_to: int = 0
+    """Batches below this offset may lack the records of erased keys."""
 
     @classmethod
     def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> LossEvidence:
@@ -62,6 +64,7 @@ class LossEvidence:
             compacted_below=compacted_below,
             losses=LossMap.of(head),
             purged_to=head.purged_to,
+            erased_keys_to=head.rewrites.erased_keys_to if head.rewrites else 0,
         )
 
 
@@ -120,12 +123,16 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
     if is_thinned(segment_id):
         return [*findings, _thinned(start, coverage.next_base, segment_id)]
-    compacted_below = ALL_OFFSETS if coverage.has_compacted_batch else evidence.compacted_below
+    has_compacted_batch = coverage.has_compacted_batch
+    if has_compacted_batch and coverage.base < evidence.erased_keys_to:  # an erasure removes no batch
+        findings.append(_thinned(start, coverage.next_base, segment_id))
+        has_compacted_batch = False
+    compacted_below = ALL_OFFSETS if has_compacted_batch else evidence.compacted_below
     if compacted_below is None:
         findings += _findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id)
         return findings
     findings += _findings(Verdict.FAILURE, intersect(holes, compacted_below, ALL_OFFSETS), _NOT_COMPACTED, segment_id)
-    if coverage.has_compacted_batch or intersect(holes, 0, compacted_below):
+    if has_compacted_batch or intersect(holes, 0, compacted_below):
         findings.append(_compacted(start, min(coverage.next_base, compacted_below), segment_id))
     return findings
 
@@ -148,7 +155,7 @@ def check_record_count(
     compacted_below = evidence.compacted_below
     if index_proves_loss:
         return [*findings, Finding(Verdict.FAILURE, start, stop, _INDEXED + hint, segment_id)]
-    if is_thinned(segment_id):
+    if is_thinned(segment_id) or base < evidence.erased_keys_to:
         return [*findings, _thinned(start, stop, segment_id)]
     if compacted_below is None:
         return [*findings, Finding(Verdict.WARNING, start, stop, f"{count}; {UNEXPLAINED}", segment_id)]

@@ -231,7 +231,7 @@ class HeadWriter:
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
             erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
-            rewrites=_build_rewrites(row, old),
+            rewrites=_build_rewrites(row, old, view),
             entries=tuple(to_head_entry(segment) for segment in rows),
             omitted_pages=tuple(kept),
         )
@@ -258,9 +258,14 @@ class HeadWriter:
         return max(log_start, old.log_start)
 
 
-def _build_rewrites(row: CatalogPartition | None, old: Head | None) -> RewriteState:
+def _build_rewrites(row: CatalogPartition | None, old: Head | None, view: PartitionView | None) -> RewriteState:
     state = NO_REWRITES if row is None else row.rewrites
-    return replace(state, has_rewritten=True) if old is not None and old.has_rewritten else state
+    stored = NO_REWRITES if old is None else old.rewrites or NO_REWRITES
+    return replace(
+        state,
+        has_rewritten=state.has_rewritten or stored.has_rewritten,
+        erased_keys_to=max(stored.erased_keys_to, 0 if view is None else view.erased_keys_to),
+    )
 
 
 def _build_expiry(catalog: Catalog, part: PartitionId, old: Head | None) -> Expiry | None:

@@ -156,10 +156,11 @@ class MirrorLedger(ClusterLedger):
         return any(all(has(lineage, item) for item in items) for lineage in self._lineages[partition])
 
     def allow_compaction(self):
-        """A promoted mirror compacts the records that it has not uploaded yet."""
+        """A promoted mirror compacts both tiers, and may have aborted the transactions whose markers it lacked."""
+        self.compacts_archive = True
         self._follow_uploads()
         for entry, item in self.items.items():
-            if self.sources[entry.topic].is_compacted and entry not in self._uploaded:
+            if self.sources[entry.topic].is_compacted and not (entry in self._uploaded and entry.is_stable):
                 partition = self.sources[entry.topic].partitions[entry.partition]
                 later = (one.record for one in partition.written if one.record.offset > entry.offset)
                 if item.transaction is not None or any(record.key == entry.key for record in later):

@@ -129,6 +129,18 @@ class Output:
                 if before.offset >= record.offset:
                     raise Violation(f"8: {self._reader} wrote {record} of {where} after {before}")
 
+    def _was_rewritten(self, partition, record):
+        """Whether a run has had an archive with the offset, from which a rewrite had removed the record."""
+        reads = (
+            topic.read(is_committed=False)
+            for topic in self._topics
+            if record.offset in topic.offsets.get(partition, ())
+        )
+        return any(
+            record not in read.records[partition] and not read.report.is_missing(partition, record.offset)
+            for read in reads
+        )
+
     def check_complete(self, written, report):
         """Check the output after a run that has ended with *report*."""
         topic = self._topics[-1]
@@ -136,6 +148,7 @@ class Output:
             found = set(written.get(partition, ()))
             deleted = range(min((record.offset for record in found), default=2**63), topic.offsets[partition].start)
             earlier = [record for record in self.selected[partition] if record.offset in deleted]
+            earlier = [record for record in earlier if not self._was_rewritten(partition, record)]
             for record in sorted({*records, *earlier} - found, key=lambda record: record.offset):
                 if not report.is_missing(partition, record.offset) and partition not in report.replaced:
                     raise Violation(f"8: {self._reader} lacks {record} of {topic}-{partition}. It reports {report}")

@@ -47,11 +47,15 @@ class KeyEraser:
         if len(self._ledger.key_erasures) >= _COMMANDS or not (nodes := self._list_nodes()):
             return
         node = rng.choice(nodes) if rng.random() < 0.2 else max(nodes, key=lambda node: node.started_ms)
+        if rng.random() < 0.25:
+            kernel.spawn(lambda: self._interrupt(node, node.daemon))
+        self._erase_some(node)
+
+    def _erase_some(self, node):
+        rng = self.rng
         if entries := self._list_served(node):
             topic = rng.choice(entries).topic
             keys = {entry.key for entry in rng.choices([one for one in entries if one.topic == topic], k=2)}
-            if rng.random() < 0.25:
-                kernel.spawn(lambda: self._interrupt(node, node.daemon))
             self.erase(node, topic.partition(".")[0], sorted(keys)[: rng.choice([1, 1, 2])])
 
     def _interrupt(self, node, daemon):
@@ -139,6 +143,8 @@ class KeyEraser:
 
     def finish(self, owner):
         """The faults must have stopped, the losses must be accepted, and a day must have passed with a sweep."""
+        if self.rng is not None:
+            self._erase_some(owner)  # most commands among the faults fail
         if not self._ledger.key_erasures:
             return
         records = self._await_completion(owner)

@@ -217,7 +217,7 @@ def test_tail_is_archived_on_request_and_when_its_topic_is_deleted(watched: Watc
             wait_until_archived(tmp_path, topic, ends[topic])
         assert not watcher.status()["failures"]
 
-        assert watcher.stop() == 0
+        watcher.kill()  # a clean stop would upload the records, and might release their pin
         append(kafka, "tail-late", 10)
         unconfirmed = kafka_log(kafka, "tail-late")
         delete(kafka, "tail-late")

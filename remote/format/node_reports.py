@@ -257,6 +257,8 @@ class NodeReport:
     """Whether `trouble` has more than notes."""
     reads_rewrites: bool = False
     """Whether the release understands rewritten segments. Watch mode writes none until every node does."""
+    erases_keys: bool = False
+    """Whether the release applies the erasures of keys in watch mode. None is recorded until every node does."""
 
 
 NODE = DocumentCodec(NodeReport)

@@ -1,15 +1,12 @@
 """The files outside the logs that an erasure deletes, keeps or reports."""
 
-import asyncio
 import os
-from unittest.mock import Mock
 
 import pytest
 
 from broker.client import batch
-from tierd.base.errors import StartRefused, UsageError
+from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.daemon.erase import command
 from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_logs import erase_state_files, find_unserved_directories
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -74,12 +71,3 @@ def test_journaled_erasure_of_one_topic_keeps_and_reports_quarantined_files(tmp_
     (resumed,) = EraseJournal(journal, PosixDisk()).pending
     (remainder,) = erase_state_files(PosixDisk(), tmp_path, resumed, {})
     assert (remainder.where, remainder.failed, path.exists()) == (str(path), True, True)
-
-
-def test_watch_mode_refuses_keys_before_it_erases_anything(tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "mode_of", lambda settings: Mock(owns_logs=False, writes_bucket=True))
-    tierer = Mock()
-    erase = command.EraseCommand(Mock(settings=Mock(state_dir=tmp_path)), tierer, PosixDisk())
-    with pytest.raises(UsageError, match="watch mode cannot erase keys"):
-        asyncio.run(erase.handle_request({"topic": "cards", "keys": ["YQ=="]}, Mock()))
-    assert (tierer.mock_calls, list(tmp_path.iterdir())) == ([], [])

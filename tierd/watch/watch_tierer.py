@@ -28,6 +28,7 @@ from tierd.remote.stores.factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.context.bucket_probe import has_conditional_writes, report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer, Job
+from tierd.tiering.erase.key_records import SharedKeyErasures
 from tierd.tiering.interface.options import ExternalLocalTier, TiererOptions
 from tierd.tiering.key_rotation import warn_of_missing_kept_keys
 from tierd.tiering.rewrite.source_archive import explain_outdated_node, read_recovery_point_ms
@@ -38,6 +39,7 @@ from tierd.tiering.snapshots.metadata_reader import MetadataReader
 from tierd.tiering.snapshots.recovery_points import HighWatermarkHistory
 from tierd.tiering.snapshots.report_writer import NoticeTracker
 from tierd.tiering.startup.owner_check import require_key_ids
+from tierd.tiering.upload.erased_copy import remove_erased_copies
 from tierd.tiering.upload.segment_slice import is_early
 from tierd.tiering.why import Explanation
 from tierd.watch.broker_state import BrokerState
@@ -119,6 +121,9 @@ class WatchTierer(BaseTierer):
         )
         context = self.context
         context.node = options.node_id
+        self.key_erasures = SharedKeyErasures(bucket, clock)
+        context.list_key_erasures, context.find_erased_keys = self.key_erasures.list_for, self.key_erasures.find_keys
+        remove_erased_copies(options.state_dir)
         self._inventory = inventory
         self.context.losses.on_changed = lambda part: inventory.damaged.add(part)  # a scan replaces that set
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
@@ -143,7 +148,7 @@ class WatchTierer(BaseTierer):
         self._upload_rate = UploadRate()
         self._recovery_reader = RecoveryReader(bucket, inventory.catalog, clock)
         self.rewriter.find_recovery_point_ms = self._find_recovery_point_ms
-        self.rewriter.find_blocker = self._find_outdated_node
+        self.rewriter.find_blocker = self.find_outdated_node
 
     def _build_reports(self) -> None:
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
@@ -252,9 +257,10 @@ class WatchTierer(BaseTierer):
         read = partial(read_recovery_point_ms, self._recovery_reader, list(self._inventory.topics.values()))
         return await self.context.blocking(read)
 
-    async def _find_outdated_node(self) -> str | None:
+    async def find_outdated_node(self, *, erases_keys: bool = False) -> str | None:
         context, brokers = self.context, self.pipeline.poller.cluster.live_brokers
-        return await context.blocking(partial(explain_outdated_node, context.bucket, brokers, context.now_ms()))
+        explain = partial(explain_outdated_node, context.bucket, brokers, context.now_ms(), erases_keys=erases_keys)
+        return await context.blocking(explain)
 
     def _change_client_properties(self, properties: Mapping[str, str]) -> None:
         self.pipeline.poller.cluster.change_properties(properties)

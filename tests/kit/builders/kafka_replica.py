@@ -29,7 +29,7 @@ class KafkaReplica:
     def log(self):
         return b"".join(self.batches)
 
-    def append(self, batches=1, *, producer=None, timestamp_ms=None, records=1, value=b""):
+    def append(self, batches=1, *, producer=None, timestamp_ms=None, records=1, value=b"", key=None):
         """Append data batches. With a *producer* id, they are transactional."""
         fields = {}
         if producer is not None:
@@ -37,7 +37,7 @@ class KafkaReplica:
         for _ in range(batches):
             time_ms, epoch = timestamp_ms or self.clock.now_ms(), self.epochs[-1][0]
             rows = [
-                Record(n, time_ms, None, b"%d in %d%b" % (n, epoch, value)) for n in range(self.end, self.end + records)
+                Record(n, time_ms, key, b"%d in %d%b" % (n, epoch, value)) for n in range(self.end, self.end + records)
             ]
             self._add(encode_batch(rows, leader_epoch=epoch, **fields), records)
 

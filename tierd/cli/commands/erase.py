@@ -72,7 +72,7 @@ def erase(
     with a list of what remains where. If it is interrupted, the daemon completes the erasure.
 
     With keys, only their records are erased, up to the current end of each partition. All others keep their offsets.
-    Watch mode cannot erase keys.
+    In watch mode, each partition's leader rewrites its segments, and Kafka's own files keep the records.
 
     Exits with 1 if data that should have been erased remains, and with 5 if the bucket is unavailable.
     """

@@ -105,12 +105,10 @@ class EraseCommand:
         return await self._tasks.run_shielded(work)
 
     async def _handle_keys(self, target: EraseTarget, request: Request, progress: Progress) -> Response:
-        if self._keys is None or self._local is None:
-            raise UsageError(
-                "watch mode cannot erase keys, because it never changes Kafka's files; erase the whole topic, or its "
-                "oldest segments with --before"
-            )
         keys = list(dict.fromkeys(map(b64decode, request["keys"])))
+        if self._keys is None or self._local is None:
+            dry_run = bool(request.get("dry_run"))
+            return await self._tasks.run_shielded(self._erase_keys_in_cluster(target, keys, dry_run=dry_run))
         if request.get("dry_run"):
             plans = await self._plan_with_displaced(target, None, dry_run=True)
             return self._respond_to_keys(
@@ -118,6 +116,19 @@ class EraseCommand:
             )
         work = self._erase_keys(self._keys, target, keys, lambda update: progress(asdict(update) | {"detail": ""}))
         return await self._tasks.run_shielded(work)
+
+    async def _erase_keys_in_cluster(self, target: EraseTarget, keys: Sequence[bytes], *, dry_run: bool) -> Response:
+        """Watch mode needs no journal, because every node follows the record in the bucket."""
+        assert self._tierer is not None
+        plan = await self._plan(target, None, dry_run=dry_run)
+        call = m.erase_keys_in_cluster(target, plan, tuple(keys), dry=dry_run)
+        outcomes = {target: KeyErasureOutcome(await self._tierer.call_while_responsive(call))}
+        plans = {target: replace(plan, remainders=())}
+        response = self._respond_to_keys(target, len(keys), plans, outcomes, (), dry_run=dry_run)
+        if not dry_run:
+            details = {"topic": target.topic, "keys": len(keys), "partitions": len(plan.partitions)}
+            self._write_audit("erase", details, is_complete=response.exit is Exit.DONE)
+        return response
 
     async def _erase_keys(
         self, erasures: KeyErasures, target: EraseTarget, keys: Sequence[bytes], report: ProgressCallback
@@ -307,8 +318,10 @@ class EraseCommand:
         details = {"topic": erasure.topic, "before_ms": erasure.before_ms, "partitions": len(erasure.partitions)}
         if erasure.topic_id is not None:
             details["topic_id"] = str(erasure.topic_id)
-        if not is_complete:
-            details["complete"] = False
+        self._write_audit(event, details, is_complete=is_complete)
+
+    def _write_audit(self, event: str, fields: Mapping[str, object], *, is_complete: bool) -> None:
+        details = dict(fields) if is_complete else {**fields, "complete": False}
         log.info(event, extra=details)
         if (audit := self._broker.components.audit) is not None:
             audit.control_command(event, details)

@@ -279,6 +279,13 @@ def erase_keys(erasure: KeyErasure, plain_keys: tuple[bytes, ...], /) -> KeyEras
 
 
 @Procedure
+def erase_keys_in_cluster(
+    target: EraseTarget, plan: ErasePlan, keys: tuple[bytes, ...], /, *, dry: bool
+) -> KeyEraseResult:
+    """In watch mode, record an erasure of keys, and wait for the partitions' leaders."""
+
+
+@Procedure
 def repair_topic_file(topic_id: Uuid, /) -> None:
     """A request of `tierd verify --heal`: rewrite the topic's file if it is corrupt."""
 

@@ -31,6 +31,8 @@ from tierd.watch.cluster.cluster_client import open_broker_access
 from tierd.watch.cluster.offsets_topic import WatchedOffsetsTopic
 from tierd.watch.commands.copy_command import WatchCopy, preview_cluster, vouch_for_pins
 from tierd.watch.commands.eraser import WatchEraser
+from tierd.watch.commands.key_erasure_command import KeyErasureCommand
+from tierd.watch.commands.key_erasure_worker import KeyErasureWorker
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
 from tierd.watch.watch_tierer import WatchTierer
 
@@ -76,6 +78,14 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     process.spawn(ScheduledIndexer(tierer.context, tierer.recheck_range).run())
     process.rpc.register(m.plan_erasure.handled_by(lambda target, before_ms, local: eraser.plan(target, before_ms)))
     register_erase_handlers(process, eraser)
+
+    async def drop_cached() -> None:
+        await poller.rescan()
+        await reader.purge(inventory.catalog.find_committed)
+
+    key_worker = KeyErasureWorker(tierer, drop_cached)
+    process.spawn(key_worker.run())
+    process.rpc.register(m.erase_keys_in_cluster.handled_by(KeyErasureCommand(key_worker).run))
 
 
 def _start_leaderless_retention(

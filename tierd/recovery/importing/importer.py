@@ -54,6 +54,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.format.failures import BUCKET_ERRORS, is_permanent
 from tierd.remote.format.heads import Head
 from tierd.remote.format.notices import UnverifiedReason
+from tierd.remote.format.rewrites import is_thinned
 from tierd.remote.format.topic_files import list_topic_ids
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -62,6 +63,7 @@ from tierd.storage.recovery.directory_inspection import measure_segment, resolve
 from tierd.storage.view import PartitionView
 from tierd.tiering.context.claim_ownership import BucketClaimOwnership
 from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.erase.key_records import SharedKeyErasures
 from tierd.tiering.interface.command_results import (
     CommandOutcome,
     CommandProgress,
@@ -72,6 +74,7 @@ from tierd.tiering.interface.command_results import (
 from tierd.tiering.interface.options import ExternalLocalTier, OpenRequest, Role, RunIdentity, TiererOptions
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.startup.log_divergence import local_epochs
+from tierd.tiering.upload.erased_copy import remove_erased_copies
 from tierd.tiering.upload.log_object import SCRATCH_BYTES, SizeGate
 from tierd.tiering.upload.runner import StagedUpload
 from tierd.tiering.upload.scheduler import MAX_UPLOADS_PER_PARTITION
@@ -113,6 +116,8 @@ async def run_import(
     """Import *sources*, then close the bucket and the catalog. Raises StartRefused if the bucket has another owner, or
     holds a different history of a partition."""
     tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
+    tierer.context.list_key_erasures = SharedKeyErasures(bucket, clock).list_for
+    remove_erased_copies(options.state_dir)
     importer = _Importer(
         tierer,
         disk,
@@ -373,7 +378,7 @@ class _Importer:
     def _report_sparse_segments(self, part: PartitionId, plan: PartitionImportPlan) -> None:
         for row in self._catalog.committed(part, plan.log_start, MAX_OFFSET):
             start, stop = row.remote.base, row.remote.next_base
-            if row.records is not None and row.records < stop - start:
+            if row.records is not None and row.records < stop - start and not is_thinned(row.remote.segment_id):
                 records = counted(row.records, "record exists", "records exist")
                 plan.errors.append(
                     f"only {records} at offsets {start} to {stop - 1}, and cleanup.policy=delete rules out compaction"

@@ -38,6 +38,7 @@ from tierd.remote.format.claims import OwnerClaim
 from tierd.remote.format.failures import Failure, Operation
 from tierd.remote.format.head_pages import HeadEntry, Page, parse_page
 from tierd.remote.format.heads import download_page
+from tierd.remote.format.key_erasures import PartitionErasures
 from tierd.remote.format.notices import Notice, Unverified, UnverifiedOffsets, UnverifiedReason, create_notice
 from tierd.remote.format.topic_files import hash_id
 from tierd.remote.format.views import Claim, ClaimState, CorruptSegment, RemotePartition
@@ -427,6 +428,8 @@ class TiererContext:
     """In watch mode, the id of the watched Kafka broker."""
     find_erased_keys: Callable[[PartitionId, int], ErasedKeys | None] = lambda part, offset: None
     """Returns the keys whose records from an offset on must not enter the bucket again. Blocking."""
+    list_key_erasures: Callable[[PartitionId], PartitionErasures] = lambda part: ()
+    """In watch mode and an import, returns the erasures that an upload must apply to Kafka's files. Blocking."""
     compacted_in_source: set[Uuid] = field(default_factory=set)
     """In mirror mode, the topics that the source compacts."""
     corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)

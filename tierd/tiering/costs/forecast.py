@@ -512,8 +512,8 @@ _LISTS_PER_POLL = 4
 """Group offsets, topic settings, ACLs and topic ids."""
 _LISTS_PER_RECOVERY_READ = 4
 """Node reports, topic files, topic settings and group offsets."""
-_LISTS_PER_SCAN = 4
-"""Claims, topic files, topic ids and notices."""
+_LISTS_PER_SCAN = 5
+"""Claims, topic files, topic ids, notices and erasures."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,17 +2,31 @@
 
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 
+from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import PreconditionFailed
 from tierd.remote.format.documents import NewerFormat, retry_if_corrupt
-from tierd.remote.format.key_erasures import KEY_ERASURE, KeyErasure
+from tierd.remote.format.key_erasures import (
+    KEY_ERASURE,
+    EndProgress,
+    EndState,
+    ErasureEnd,
+    KeyErasure,
+    PartitionErasures,
+)
 from tierd.remote.object_keys import KeyErasureKey
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.compaction.erased_keys import ErasedKeys
 
 log = logging.getLogger(__name__)
+
+MAX_AGE_MS = 10_000
+"""In watch mode, no node begins a request of an upload with an older listing of the records."""
 
 
 def select_keys(erasures: Iterable[KeyErasure], find_stop: Callable[[KeyErasure], int]) -> ErasedKeys | None:
@@ -53,16 +67,105 @@ class KeyErasureRecords:
         if self._records is None:
             keys = self._bucket.keys
             listed = (info.key for info in self._bucket.store.list(keys.key_erasures_folder))
-            found = (self._read(key) for key in list(listed) if isinstance(keys.parse(key), KeyErasureKey))
+            found = (
+                _read_record(self._bucket, key) for key in list(listed) if isinstance(keys.parse(key), KeyErasureKey)
+            )
             self._records = {erasure.erasure_id: erasure for erasure in found if erasure is not None}
         return self._records
 
-    def _read(self, key: str) -> KeyErasure | None:
-        """A corrupt record counts as missing, so that the broker stores it again from its journal."""
-        try:
-            return retry_if_corrupt(lambda: KEY_ERASURE.get(self._bucket.store, key))[0]
-        except NewerFormat:
-            raise
-        except CorruptFile as error:
-            log.error("the record of a key erasure is corrupt; repeat `tierd erase` with its keys: %s", error)
-            return None
+
+class SharedKeyErasures:
+    """The records of a bucket that several nodes write without a claim. Methods raise the bucket's errors.
+
+    A record that has become missing or corrupt stays in effect for the rest of the run.
+    """
+
+    def __init__(self, bucket: Bucket, clock: Clock) -> None:
+        self._bucket = bucket
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._listed_ms: int | None = None
+        self._etags: dict[str, str] = {}
+        self._records: dict[Uuid, KeyErasure] = {}
+        self._by_part: Mapping[PartitionId, PartitionErasures] = {}
+
+    def read_all(self, max_age_ms: int = 0) -> tuple[KeyErasure, ...]:
+        with self._lock:
+            self._refresh(max_age_ms)
+            return tuple(self._records.values())
+
+    def list_for(self, part: PartitionId) -> PartitionErasures:
+        """Return the partition's erasures, including the incomplete ones, as of at most `MAX_AGE_MS` ago."""
+        with self._lock:
+            self._refresh(MAX_AGE_MS)
+            return self._by_part.get(part, ())
+
+    def find_keys(self, part: PartitionId, offset: int) -> ErasedKeys | None:
+        """Return the keys that are erased from *offset* on. No rewritten segment may have them."""
+        erasures = (erasure for erasure, end in self.list_for(part) if offset < end.stop)
+        return select_keys(erasures, lambda erasure: erasure.find_stop(part))
+
+    def create(self, erasure: KeyErasure) -> None:
+        KEY_ERASURE.put(self._bucket.store, self._key(erasure), erasure)
+        with self._lock:
+            self._remember(erasure)
+
+    def update(self, erasure: KeyErasure, passes: Mapping[PartitionId, EndProgress]) -> None:
+        """Add the results of *passes* to the record, which other nodes may be updating too."""
+        store, key = self._bucket.store, self._key(erasure)
+        while True:
+            stored, etag = KEY_ERASURE.now(store, key, lambda raw, why: None)
+            current = stored or erasure
+            ends = tuple(_with_pass(end, passes.get(end.part)) for end in current.ends)
+            is_complete = all(end.progress.state is EndState.SETTLED for end in ends)
+            updated = replace(current, ends=ends, is_complete=is_complete, revision=current.revision + 1)
+            try:
+                KEY_ERASURE.put(store, key, updated, if_match=etag, if_none_match=etag is None)
+            except PreconditionFailed:
+                continue
+            with self._lock:
+                return self._remember(updated)
+
+    def _key(self, erasure: KeyErasure) -> str:
+        return self._bucket.keys.key_erasure(KeyErasureKey(erasure.topic, erasure.erasure_id))
+
+    def _refresh(self, max_age_ms: int) -> None:
+        keys, now_ms = self._bucket.keys, self._clock.monotonic_ms()
+        if self._listed_ms is not None and now_ms - self._listed_ms < max_age_ms:
+            return
+        for info in list(self._bucket.store.list(keys.key_erasures_folder)):
+            is_known = bool(info.etag) and self._etags.get(info.key) == info.etag
+            if not is_known and isinstance(keys.parse(info.key), KeyErasureKey):
+                if (erasure := _read_record(self._bucket, info.key)) is not None:
+                    self._remember(erasure)
+                self._etags[info.key] = info.etag
+        self._listed_ms = now_ms
+
+    def _remember(self, erasure: KeyErasure) -> None:
+        self._records[erasure.erasure_id] = erasure
+        by_part: defaultdict[PartitionId, list[tuple[KeyErasure, ErasureEnd]]] = defaultdict(list)
+        for record in self._records.values():
+            for end in record.ends:
+                by_part[end.part].append((record, end))
+        self._by_part = {part: tuple(found) for part, found in by_part.items()}
+
+
+def _with_pass(end: ErasureEnd, result: EndProgress | None) -> ErasureEnd:
+    before = end.progress
+    if result is None or before.state is EndState.SETTLED:
+        return end
+    result = replace(result, segments=before.segments + result.segments, records=before.records + result.records)
+    if result.state is not EndState.SETTLED:
+        result = replace(result, clean_segments=before.clean_segments, clean_index=before.clean_index)
+    return replace(end, progress=result)
+
+
+def _read_record(bucket: Bucket, key: str) -> KeyErasure | None:
+    """A corrupt record counts as missing, so that a broker stores it again from its journal."""
+    try:
+        return retry_if_corrupt(lambda: KEY_ERASURE.get(bucket.store, key))[0]
+    except NewerFormat:
+        raise
+    except CorruptFile as error:
+        log.error("the record of a key erasure is corrupt; repeat `tierd erase` with its keys: %s", error)
+        return None

@@ -193,7 +193,7 @@ class OwnEraser:
         kept_ids, strays = {segment.segment_id for segment in kept}, set(erased.strays)
         selected = [row for row in rows if row.remote.base < erased.stop or row.remote.segment_id in strays]
         selected = [row for row in selected if row.remote.segment_id not in kept_ids]
-        due = [row for row in selected if not self.may_be_in_flight(row, now_ms)]
+        due = [row for row in selected if not may_be_in_flight(context, row, now_ms)]
         for row in selected:
             context.drop_cached(row.remote.segment_id)
 
@@ -237,13 +237,14 @@ class OwnEraser:
 
         update_head(store, keys, change, topic=topic, topic_id=part.topic_id, partition=part.partition)
 
-    def may_be_in_flight(self, row: CatalogSegment, now_ms: int) -> bool:
-        """Return whether a request of this abandoned upload can still take effect. Its row must then be kept."""
-        return row.due_ms is not None and now_ms < row.due_ms <= now_ms + self.context.options.settle_ms
-
     async def require_claim(self) -> None:
         if not await self.context.ownership.verify():
             raise RemoteUnavailable(f"the bucket is not claimed: {self.context.claim_status.why_not_owned}")
+
+
+def may_be_in_flight(context: TiererContext, row: CatalogSegment, now_ms: int) -> bool:
+    """Return whether a request of this abandoned upload can still take effect. Its row must then be kept."""
+    return row.due_ms is not None and now_ms < row.due_ms <= now_ms + context.options.settle_ms
 
 
 def _describe_logged_records(target: EraseTarget) -> Remainder:

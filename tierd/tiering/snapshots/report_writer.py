@@ -107,9 +107,8 @@ class NodeReportWriter(ABC):
                     self._inherit(previous)
                 self._has_read_previous = True
             report = self._add_selection(await self._add_archived_ends(await self._collect()))
-            report = replace(
-                report, intervals=self._find_intervals(), has_problem=self._has_problem(), reads_rewrites=True
-            )
+            report = replace(report, intervals=self._find_intervals(), has_problem=self._has_problem())
+            report = replace(report, reads_rewrites=True, erases_keys=True)
             report = replace(report, commit_history=await self.commits.flush(is_thorough=is_thorough))
             await context.blocking(lambda: put_node(bucket.store, bucket.keys, report))
         except TierdError as error:

@@ -140,4 +140,5 @@ class UploadRunner:
             self.window,
             correct_ms,
             context.find_erased_keys,
+            context.list_key_erasures,
         )

@@ -504,9 +504,21 @@ class UploadPlanner:
         return next((segment for segment in planned if segment.base >= last.next_base), None)
 
     def _lost_ranges(self, part: PartitionId) -> dict[tuple[int, int], int]:
-        """No local file is large enough for a rewritten segment, which `rewrite/repair.py` replaces instead."""
+        """No local file is large enough for a rewritten segment, which `rewrite/repair.py` replaces instead.
+
+        That cannot use a pin. An upload from one removes the erased keys again, but it would undo a compaction.
+        """
+        context = self._context
+        view = context.views.get(part)
+        may_use_pins = context.node is not None and view is not None and not view.settings.tierd_archive_compact
+
+        def is_left_to_rewriter(loss: LostSegment) -> bool:
+            if not is_rewritten(loss.segment_id):
+                return False
+            return not may_use_pins or loss.base < context.catalog.read_rewrites(part).cleaned_to
+
         return {
-            (loss.base, loss.next_base): sys.maxsize if is_rewritten(loss.segment_id) else loss.size_bytes
+            (loss.base, loss.next_base): sys.maxsize if is_left_to_rewriter(loss) else loss.size_bytes
             for loss in self._context.losses.of(part)
         }
 

@@ -7,12 +7,13 @@
 5. Check again, because a new owner ignores a manifest that arrives after it has listed the bucket.
 6. Record COPY_FINISHED.
 
-If the `.indexes` depend on the previous segment, they are uploaded only when that is committed.
+If the `.indexes` depend on the previous segment, they are uploaded only when that is committed. If a segment of Kafka
+has erased keys, a copy without their records is uploaded instead.
 """
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,8 @@ from tierd.reader.catalog.schema import NO_LAYOUT, CatalogSegment, CopyState
 from tierd.reader.catalog.segment_loader import server_time_ms
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.format.rewrites import is_rewritten
+from tierd.remote.format.key_erasures import PartitionErasures
+from tierd.remote.format.rewrites import create_rewritten_id
 from tierd.remote.format.segment.chunk_index import ChunkIndex
 from tierd.remote.format.segment.manifest import (
     Manifest,
@@ -53,7 +55,8 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
-from tierd.tiering.upload.batch_validator import BatchValidator
+from tierd.tiering.upload.batch_validator import STEP_BYTES, BatchValidator
+from tierd.tiering.upload.erased_copy import KafkaSegment
 from tierd.tiering.upload.log_object import (
     ObjectUpload,
     StorageEncoding,
@@ -89,6 +92,9 @@ class UploadResources:
     correct_ms: Callable[[int], int] = lambda stamp_ms: stamp_ms
     """The bucket gets corrected append times, because only this host knows that its clock was slow."""
     find_erased_keys: Callable[[PartitionId, int], ErasedKeys | None] = lambda part, offset: None
+    """Returns the keys for which an upload is refused."""
+    list_key_erasures: Callable[[PartitionId], PartitionErasures] = lambda part: ()
+    """Returns the erasures whose records Kafka's files may still have. An upload from those leaves them out."""
 
 
 class SegmentUploader:
@@ -130,10 +136,10 @@ class SegmentUploader:
         self._stored_nothing = False
         file_base, self._position = locate_data(segment)
         self._path = view.directory / file_names.log_file(file_base)
-        self._segment_id = rewritten_id or Uuid(os.urandom(16))
-        name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
-        self._stem = resources.bucket.keys.stem(name)
-        self._row = self._initial_row()
+        self._is_rewrite = rewritten_id is not None
+        self._erasure_ids: set[Uuid] | None = None
+        """The erasures that `stage` has applied."""
+        self._row = self._initial_row(segment, rewritten_id or Uuid(os.urandom(16)))
 
     @property
     def stored_bytes(self) -> int:
@@ -161,18 +167,16 @@ class SegmentUploader:
         if self._segment.size_bytes == 0:
             return
         self._check_cancelled()
-        self._refuse_erased_keys()
         resources = self._resources
-        if is_rewritten(self._segment_id):
-            due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.age_guard_ms
-            resources.catalog.mark_delete_started(self._row, due_ms=due_ms)
-        else:
-            resources.catalog.mark_copy_started(self._row)
-        with (
-            self._discard_on_error(),
-            use_priority(Priority.BACKGROUND if is_rewritten(self._segment_id) else Priority.BULK),
-        ):
-            self._complete = self._upload(self._row)
+        with self._without_erased_keys() as (directory, stored):
+            self._check_cancelled()
+            if self._is_rewrite:
+                due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.age_guard_ms
+                resources.catalog.mark_delete_started(self._row, due_ms=due_ms)
+            else:
+                resources.catalog.mark_copy_started(self._row)
+            with self._discard_on_error(), use_priority(Priority.BACKGROUND if self._is_rewrite else Priority.BULK):
+                self._complete = self._upload(self._row, directory, stored)
 
     def check_staged(self, check: Callable[[CatalogSegment, bytes], None]) -> None:
         """Pass the row and its manifest to *check*, which raises to discard the upload."""
@@ -209,7 +213,7 @@ class SegmentUploader:
     def discard(self) -> None:
         """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
         resources = self._resources
-        if self._stored_nothing and not is_rewritten(self._segment_id):
+        if self._stored_nothing and not self._is_rewrite:
             resources.catalog.discard_unsent(self._row)
         else:
             due_ms = server_time_ms(resources.bucket.store, resources.clock) + resources.options.settle_ms
@@ -223,16 +227,16 @@ class SegmentUploader:
             self.discard()
             raise
 
-    def _initial_row(self) -> CatalogSegment:
-        segment = self._segment
-        empty = segment.size_bytes == 0
+    def _initial_row(self, segment: SegmentView, segment_id: Uuid) -> CatalogSegment:
+        view, empty = self._view, segment.size_bytes == 0
+        name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, segment_id)
         remote = RemoteSegment(
             part=self._view.id,
             topic=self._view.name.topic,
             base=segment.base,
             next_base=segment.next_base,
-            segment_id=self._segment_id,
-            stem=self._stem,
+            segment_id=segment_id,
+            stem=self._resources.bucket.keys.stem(name),
             size_bytes=segment.size_bytes,
             indexes_bytes=0,
             log_etag=None,
@@ -247,8 +251,36 @@ class SegmentUploader:
         )
         return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)
 
+    @contextmanager
+    def _without_erased_keys(self) -> Iterator[tuple[Path, SegmentView]]:
+        """Yield the segment to store, and its directory. Every upload passes here, whichever copy it is from."""
+        view, segment, resources = self._view, self._segment, self._resources
+        erasures = resources.list_key_erasures(view.id)
+        self._erasure_ids = {erasure.erasure_id for erasure, _ in erasures}
+        stored = view.directory, segment
+        with ExitStack() as copies:
+            if self._is_rewrite or not erasures:
+                self._refuse_erased_keys()
+            else:
+                with _open_log(self._path, segment) as fd:
+                    source = KafkaSegment(view, segment, fd)
+                    if (keys := source.find_erased_keys(erasures)) is not None:
+                        copy = source.copy_without(keys, self._read_indexes(fd), resources.options, self._stopping)
+                        stored = copies.enter_context(copy)
+                        thinned_id = create_rewritten_id((), resources.clock.now_ms(), is_thinned=True)
+                        self._row = self._initial_row(stored[1], thinned_id)
+            yield stored
+
+    def _read_indexes(self, fd: int) -> index_files.SegmentIndexes:
+        """Validate the segment without uploading it, and return its indexes."""
+        segment = self._segment
+        validator, load_indexes = self._create_validator(segment, self._path)
+        for done in range(0, segment.size_bytes, STEP_BYTES):
+            validator.feed(memoryview(os.pread(fd, min(STEP_BYTES, segment.size_bytes - done), self._position + done)))
+        validator.finish()
+        return load_indexes()
+
     def _refuse_erased_keys(self) -> None:
-        """Every upload of a daemon passes here, whichever copy of the records it is from."""
         view, segment = self._view, self._segment
         if (keys := self._resources.find_erased_keys(view.id, segment.base)) is None:
             return
@@ -264,19 +296,27 @@ class SegmentUploader:
     def _check_cancelled(self) -> None:
         if self._stopping():
             raise UploadCancelled(f"upload of {self._path} was cancelled")
+        if self._erasure_ids is not None:
+            erasures = self._resources.list_key_erasures(self._view.id)
+            if not self._erasure_ids.issuperset(erasure.erasure_id for erasure, _ in erasures):
+                raise UploadCancelled(f"upload of {self._path} was cancelled, because keys were erased meanwhile")
         limit_ms = self._resources.options.age_guard_ms // 2  # so that a sweep never deletes an upload in progress
         if self._resources.clock.monotonic_ms() - self._started_ms > limit_ms:
             raise RemoteUnavailable(f"upload of {self._path} timed out after {show_ms(limit_ms)}")
 
     # --- the objects -------------------------------------------------------------------------------------------------
-    def _upload(self, row: CatalogSegment) -> Callable[[], tuple[CatalogSegment, bytes]]:
+    def _upload(
+        self, row: CatalogSegment, directory: Path, segment: SegmentView
+    ) -> Callable[[], tuple[CatalogSegment, bytes]]:
         """Upload `.indexes` while the last parts of `.log` are in flight, unless they depend on earlier segments."""
-        segment, (validator, load_indexes) = self._segment, self._create_validator()
-        encoding, transfers = self._choose_encoding(), self._resources.bucket.transfers
-        with _open_log(self._path, segment) as fd, transfers.group() as tasks:
+        file_base, position = locate_data(segment)
+        path = directory / file_names.log_file(file_base)
+        validator, load_indexes = self._create_validator(segment, path)
+        encoding, transfers = self._choose_encoding(directory, segment), self._resources.bucket.transfers
+        with _open_log(path, segment) as fd, transfers.group() as tasks:
             upload = self._create_log_upload(tasks)
             try:
-                reader = ValidatingLogReader(self._path, fd, segment.size_bytes, validator, self._position)
+                reader = ValidatingLogReader(path, fd, segment.size_bytes, validator, position)
                 chunks = send_log(reader, upload, encoding, transfers.memory)
                 largest_offset = _largest_timestamp_offset(reader)
                 stored, indexes = _as_stored(row, upload, encoding), load_indexes()
@@ -296,8 +336,8 @@ class SegmentUploader:
 
         def send_corrected() -> tuple[CatalogSegment, bytes]:
             assert history is not None
-            with _open_log(self._path, segment):
-                files = history.reconcile(indexes.files, validator, self._segment_id)
+            with _open_log(self._path, self._segment):
+                files = history.reconcile(indexes.files, validator, row.remote.segment_id)
             return describe(send(replace(indexes, files=files)))
 
         return send_corrected
@@ -318,9 +358,11 @@ class SegmentUploader:
         raw = encode_manifest(manifest)
         return replace(ready, manifest_bytes=len(raw)), raw
 
-    def _create_validator(self) -> tuple[BatchValidator, Callable[[], index_files.SegmentIndexes]]:
+    def _create_validator(
+        self, segment: SegmentView, path: Path
+    ) -> tuple[BatchValidator, Callable[[], index_files.SegmentIndexes]]:
         """Return the validator, and a function that returns the indexes once the validator has seen all batches."""
-        view, segment, where = self._view, self._segment, str(self._path)
+        view, where = self._view, str(path)
         builder, on_batch = IndexBuilder(segment.base), None
         if isinstance(segment, SegmentSlice):
             where += f" from byte {self._position}"
@@ -332,9 +374,9 @@ class SegmentUploader:
             load_indexes = partial(load_indexes, self._history.read_archived_snapshot)
         return validator, load_indexes
 
-    def _choose_encoding(self) -> StorageEncoding:
+    def _choose_encoding(self, directory: Path, segment: SegmentView) -> StorageEncoding:
         remote = self._resources.options.remote
-        compress = remote.compression == "zstd" and is_worth_compressing(self._view.directory, self._segment)
+        compress = remote.compression == "zstd" and is_worth_compressing(directory, segment)
         secret, encryption = self._resources.bucket.ring.new_secret() or (None, None)
         return StorageEncoding(Transform(compress, secret), encryption, remote.chunk_bytes)
 
@@ -346,7 +388,7 @@ class SegmentUploader:
             window=resources.window,
             clock=resources.clock,
             part_bytes=resources.options.remote.part_bytes,
-            key=self._stem + ".log",
+            key=self._row.remote.log_key,
             metadata=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
             check_cancelled=self._check_cancelled,
             on_bytes=self._on_bytes,

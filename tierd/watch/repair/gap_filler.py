@@ -130,11 +130,15 @@ class GapFiller:
                 unconnected.append(missing[0])
         return unconnected
 
-    def fill_displaced(self, destination: Destination | None, pinned: PinnedSegments) -> list[Span]:
-        """Like `fill`, but to a displaced topic."""
+    def fill_displaced(
+        self, destination: Destination | None, pinned: PinnedSegments, origin: PartitionId
+    ) -> list[Span]:
+        """Like `fill`, but to a displaced topic of *origin*, whose erasures of keys apply to it."""
         if destination is None:
             return []
-        filler = replace(self, name=destination.name, part=destination.part, first_start=0)
+        list_erasures = self.resources.list_key_erasures
+        resources = replace(self.resources, list_key_erasures=lambda part: list_erasures(part) + list_erasures(origin))
+        filler = replace(self, resources=resources, name=destination.name, part=destination.part, first_start=0)
         return filler.fill(pinned, beyond_end=True, within=destination.span)
 
     def record(self, dropped: Sequence[Gap]) -> None:
@@ -563,7 +567,7 @@ class GapFillScheduler:
         epochs = self.erased.read_epochs(filler.part, None)
         destinations = PinDestinations(self.context.bucket, filler.name, origin, epochs, self.context.now_ms())
         destination = destinations.prepare_discarded(filler.part, pinned.closed[-1].next_base)
-        if refused := filler.fill_displaced(destination, pinned):
+        if refused := filler.fill_displaced(destination, pinned, origin):
             raise TierdError(
                 f"{filler.name}: the pinned records from offset {refused[0][0]} on contradict the leader epochs of "
                 f"their displaced topic, so they stay in {pinned.directory}"
@@ -616,7 +620,7 @@ class GapFillScheduler:
         epochs = self.erased.read_epochs(origin.part, replica)
         destinations = PinDestinations(self.context.bucket, origin.name, origin.part, epochs, self.context.now_ms())
         if (destination := destinations.prepare_reused(expected.reused.epoch)) is not None:
-            origin.fill_displaced(destination, pinned)
+            origin.fill_displaced(destination, pinned, origin.part)
             self._kept_to[destination.part] = min(pinned.closed[-1].next_base, destination.span[1])
         self._reused_since_ms.pop(expected.part, None)
 

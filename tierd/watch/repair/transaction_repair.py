@@ -30,6 +30,7 @@ from tierd.remote.format.rewrites import create_rewritten_id, is_rewritten, is_t
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.format.indexes import AbortedEntry, parse_txn_index
+from tierd.tiering.erase.key_records import SharedKeyErasures
 from tierd.tiering.interface.options import TiererOptions
 from tierd.tiering.upload.log_object import UploadWindow
 from tierd.tiering.upload.segment_slice import KafkaLog, SegmentSlice
@@ -102,7 +103,9 @@ class TransactionRepair:
             settings = options.topics.resolve(self.name.topic, adopted=True)
             view = build_view(self.name, self.part, pinned, ends, settings, head.log_start, KafkaLog())
             window = UploadWindow(bucket.transfers, lambda: options.remote)
+            erasures = SharedKeyErasures(bucket, self.clock)
             resources = UploadResources(bucket, scratch, self.clock, options, window)
+            resources = replace(resources, find_erased_keys=erasures.find_keys, list_key_erasures=erasures.list_for)
             writer = WriterIdentity(epoch=head.epoch, incarnation=None)
             uploader = SegmentUploader(resources, writer, view, whole, rewritten_id=self._choose_id(segment.segment_id))
             uploader.stage()

@@ -13,6 +13,7 @@ from simulation import key_erasure_ledger as stored
 from simulation import readers
 from simulation.kernel import Violation, kernel
 from simulation.key_erasure_ledger import KeyErasure, MirrorKeyErasure
+from simulation.progress import accept_gaps
 from simulation.wal.clients import Clients
 
 _COMMANDS = 6
@@ -158,7 +159,7 @@ class KeyEraser:
                 self._require_unread(erasure, owner)
 
     def _await_completion(self, owner):
-        """Return the bucket's records. The operator erases a history that has ended, if a warning asks for that."""
+        """Return the bucket's records. The operator erases ended histories and accepts gaps, if warnings ask."""
         for _ in range(_POLLS):
             journal, records = stored.read_journal(owner), stored.read_records(self._bucket.store)
             if journal == records and all(records.values()):
@@ -167,7 +168,17 @@ class KeyEraser:
             warnings = owner.command("status")[1]["warnings"] or ()
             for history in _ADVICE.findall(" ".join(warnings)):
                 self._erase_history(owner, history)
+            if any(text.startswith("the erasure") and text.endswith("`tierd gaps list`") for text in warnings):
+                self._accept_gaps(owner)
         raise Violation(f"31: {owner.name} has the erasures {journal}, and the bucket {records}: {warnings}")
+
+    def _accept_gaps(self, owner):
+        if rows := [row for row in owner.command("gaps", "list")[1] if not row["accepted"]]:
+            for row in rows:
+                topics = (topic for topic in self._ledger.topics if topic.partition(".")[0] == row["topic"])
+                self._ledger.accepted_losses.update(f"{topic}-{row['partition']}" for topic in topics)
+            accept_gaps(owner, rows)
+            self._scenario.pass_day()
 
     def _erase_history(self, owner, history):
         kernel.count("erasure of keys: followed advice")

@@ -63,7 +63,7 @@ _IN_CI = {
 }
 """Patterns of case ids. The other cases are marked `full`."""
 _OF_OTHER_MODES = {
-    *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts"),
+    *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts", "erased-uploads"),
     *("restore.json", "import-staging"),
 }
 """Names in the state directories of watch and archive mode, and of `restore` and `import`."""

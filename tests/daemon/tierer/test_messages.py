@@ -325,6 +325,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.read_key_erasures(), (KEY_ERASURE,)),
         (m.record_key_erasure(KEY_ERASURE), None),
         (m.erase_keys(KEY_ERASURE, (b"\xff",)), KeyEraseResult(segments={PART: 1}, records={PART: 2})),
+        (m.erase_keys_in_cluster(EraseTarget("t", None), ErasePlan((), ()), (b"k",), dry=True), KeyEraseResult()),
         (m.open_watch(), None),
         (m.poll_replicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
         (m.set_tailed_partitions((PART,)),),

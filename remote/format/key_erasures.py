@@ -47,6 +47,14 @@ class EndProgress:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OriginalEnd:
+    """The end before a run with the leader *epoch* lowered it. Another disk may still have the offsets between."""
+
+    stop: int
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ErasureEnd:
     """The keys are erased below the offset *stop* of one partition. Later records with them stay."""
 
@@ -55,6 +63,8 @@ class ErasureEnd:
     stop: int
     source_id: Id | None = None
     """In a mirror, the source's topic id. The end also applies to a later history of that topic."""
+    original: OriginalEnd | None = None
+    """In own mode, set once *stop* has been lowered."""
     leader_epoch: int | None = None
     """In watch mode, Kafka's epoch at *stop*. A truncated replica can have records of earlier ones above *stop*."""
     strays: tuple[Id, ...] = ()

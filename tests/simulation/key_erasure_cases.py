@@ -3,7 +3,9 @@
 from functools import partial
 
 from simulation import mirror_cases, own_cases
+from simulation.kernel import kernel
 from simulation.snapshots import Snapshot
+from tierd.base.errors import RemoteUnavailable
 
 _PLACE = "t", 0
 
@@ -70,6 +72,30 @@ def successor_reuses_offsets_below_an_erasure_of_keys(rng, root):
     assert any(entry.key in case.ledger.key_erasures[0].keys for entry in case.b.held.values() if entry.node == "b")
 
 
+def backup_returns_after_a_successor_has_lowered_the_end_of_an_erasure(rng, root):
+    """Only the backup has the erased records, at offsets that the successor has not assigned again."""
+    case = own_cases.Case(rng, root)
+    for node in case.nodes:
+        node.settings["remote.wal.interval.ms"] = 0
+    case.start(case.a)
+    key = _write(case, case.a)
+    case.copy_disk(case.a, case.c)
+
+    def refuse_uploads(process, operation, name, _):
+        if operation == "put" and name.endswith(".log") and "-AAAgen" not in name:
+            raise RemoteUnavailable("simulated")
+
+    case.bucket.before_send = refuse_uploads
+    assert _erase(case, case.a, key) == 0
+    case.a.crash()
+    case.suspend_faults()
+    case.start(case.b, "--recover", "--take-over")
+    kernel.sleep(10)
+    case.b.crash()
+    case.start(case.c, "--take-over")
+    _finish(case, case.c)
+
+
 def mirror_fetches_erased_keys_again(rng, root):
     case = mirror_cases.Case(rng, root)
     snapshot = Snapshot(case.mirror.data.parent)
@@ -93,6 +119,7 @@ CASES = {
         for case in (
             host_is_rolled_back_to_before_an_erasure_of_keys,
             successor_reuses_offsets_below_an_erasure_of_keys,
+            backup_returns_after_a_successor_has_lowered_the_end_of_an_erasure,
             mirror_fetches_erased_keys_again,
         )
     },

@@ -23,9 +23,10 @@ from tierd.daemon.erase.local_keys import LocalKeys
 from tierd.daemon.erase.local_logs import LocalLogs
 from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient, abort_on_error
-from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure
+from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure, OriginalEnd
 from tierd.remote.format.views import ClaimState
 from tierd.storage.compaction.erased_keys import SALT_BYTES, hash_erased_key
+from tierd.storage.log.log import Log
 from tierd.tiering.erase.plan import ErasedPartition, EraseTarget, KeyEraseResult
 from tierd.tiering.interface.command_results import ProgressCallback
 
@@ -36,6 +37,15 @@ _COMPARE_BACKOFF = Backoff(1_000, 10_000)
 _START_WAIT_S = 30.0
 _START_ATTEMPTS = 2
 _CLAIM_POLL_S = 1.0
+
+
+def _fit_end(end: ErasureEnd, local_log: Log, epoch: int) -> ErasureEnd:
+    """Lower the end if the log has lost its last offsets, which new records will get, and raise it if they are back."""
+    if local_log.log_end < end.stop:
+        return replace(end, stop=local_log.log_end, original=end.original or OriginalEnd(stop=end.stop, epoch=epoch))
+    if end.original is None or (earlier := local_log.epoch_end(end.original.epoch - 1)) is None:
+        return end
+    return replace(end, stop=max(end.stop, min(end.original.stop, earlier[1])))
 
 
 @dataclass(slots=True)
@@ -151,7 +161,7 @@ class KeyErasures:
                 with suppress(TimeoutError):
                     await self._compare(_START_WAIT_S)
             if self._is_compared:
-                await self._forget_lost_offsets()
+                await self._fit_ends()
         finally:
             for topic in sorted({erasure.topic for erasure in self._list_pending()}):
                 await self._local.erase_logs(topic, self._list_erasures(topic))
@@ -195,15 +205,14 @@ class KeyErasures:
     async def _has_remainders(self, erasure: KeyErasure) -> bool:
         return any(item.failed for item in await self._local.erase_files(erasure))
 
-    async def _forget_lost_offsets(self) -> None:
-        """Lower the ends to those of logs that have lost their last offsets, which new records will get."""
+    async def _fit_ends(self) -> None:
         if mode_of(self._broker.settings).mirrors_cluster:
             return
         manager = self._broker.partitions
         for erasure in self._journal.erasures:
             served = ((end, None if end.part in manager.waiting else manager.by_id(end.part)) for end in erasure.ends)
             ends = tuple(
-                end if found is None or found.is_gone else replace(end, stop=min(end.stop, found.log.log_end))
+                end if found is None or found.is_gone else _fit_end(end, found.log, manager.epoch)
                 for end, found in served
             )
             if ends != erasure.ends:

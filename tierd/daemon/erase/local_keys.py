@@ -187,7 +187,7 @@ def erase_quarantined_files(disk: Disk, state_dir: Path, erasure: KeyErasure) ->
     """A file from before the request may be of another history, so its records are erased at any offset."""
     found = []
     for folder, number in list_quarantine_folders(state_dir / SET_ASIDE, erasure.topic):
-        stop = max((end.stop for end in erasure.ends if end.partition == number), default=0)
+        stop = max(((end.original or end).stop for end in erasure.ends if end.partition == number), default=0)
         for path in (path for path in list_files(folder) if f".{path.name.partition('.')[2]}".startswith(Suffix.LOG)):
             is_older = path.stat().st_mtime_ns // 1_000_000 <= erasure.requested_ms
             keys = select_keys([erasure], partial(_constant, MAX_OFFSET if is_older else stop))

@@ -4,10 +4,10 @@ import pytest
 
 from kit.builders.versioned_archive import DAY_MS, HEAD_KEY, HOUR_MS, KEYS, VersionedArchive
 from kit.seeds import seeds
+from tierd.reader.versions import damage_search
 from tierd.remote.format import documents, head_pages, heads
 from tierd.remote.format.heads import HEAD, load_head
 from tierd.remote.stores.as_of.store import AsOfStore
-from tierd.tiering.sweep import old_versions
 
 STEPS = (
     *("append", "append", "append", "expire", "erase", "upload_again", "write_topic", "write_reports"),
@@ -125,7 +125,7 @@ def test_kept_versions_do_not_grow_after_a_repair():
 
 
 def test_search_that_another_purge_overtakes_is_discarded(monkeypatch):
-    archive, find_damage = VersionedArchive(), old_versions.find_damage
+    archive, find_damage = VersionedArchive(), damage_search.find_damage
     archive.put(HEAD_KEY)
 
     def find_after_another_purge(*arguments):
@@ -136,5 +136,5 @@ def test_search_that_another_purge_overtakes_is_discarded(monkeypatch):
     for _ in range(5):
         archive.append()
         archive.clock.advance(HOUR_MS)
-    monkeypatch.setattr(old_versions, "find_damage", find_after_another_purge)
+    monkeypatch.setattr(damage_search, "find_damage", find_after_another_purge)
     assert len(purge_later(archive).damage) == 1

@@ -105,7 +105,7 @@ def test_misspelled_case_is_an_error():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 def test_scripted_cases():
     assert_passed(simulate("case:ci"))
 

@@ -25,8 +25,8 @@ from tierd.daemon.tierer import messages as m
 from tierd.daemon.tierer.client import TiererClient, abort_on_error
 from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure, OriginalEnd
 from tierd.remote.format.views import ClaimState
-from tierd.storage.compaction.erased_keys import SALT_BYTES, hash_erased_key
 from tierd.storage.log.log import Log
+from tierd.tiering.erase.key_records import hash_keys
 from tierd.tiering.erase.plan import ErasedPartition, EraseTarget, KeyEraseResult
 from tierd.tiering.interface.command_results import ProgressCallback
 
@@ -93,7 +93,7 @@ class KeyErasures:
     ) -> KeyErasure:
         """Add an erasure to the journal. Hold the lock. Raises TierdError and OSError."""
         await self._compare()
-        salt = next((item.salt for item in self._list_erasures(target.topic)), os.urandom(SALT_BYTES).hex())
+        salt, digests = hash_keys(target.topic, keys, self._journal.erasures)
         find_source_id = self._local.find_source_id
         erasure = KeyErasure(
             erasure_id=Uuid(os.urandom(16)),
@@ -107,7 +107,7 @@ class KeyErasures:
                 for p in partitions
             ),
             salt=salt,
-            digests=tuple(sorted({hash_erased_key(key, bytes.fromhex(salt)).hex() for key in keys})),
+            digests=digests,
         )
         await self._save(erasure)
         self._has_pending.set()

@@ -1,6 +1,7 @@
 """The records of key erasures in the bucket, and the keys that they select. Blocking, and thread-safe."""
 
 import logging
+import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -21,12 +22,18 @@ from tierd.remote.format.key_erasures import (
 )
 from tierd.remote.object_keys import KeyErasureKey
 from tierd.remote.stores.factory import Bucket
-from tierd.storage.compaction.erased_keys import ErasedKeys
+from tierd.storage.compaction.erased_keys import SALT_BYTES, ErasedKeys, hash_erased_key
 
 log = logging.getLogger(__name__)
 
 MAX_AGE_MS = 10_000
 """In watch mode, no node begins a request of an upload with an older listing of the records."""
+
+
+def hash_keys(topic: str, keys: Iterable[bytes], earlier: Iterable[KeyErasure]) -> tuple[str, tuple[str, ...]]:
+    """Return the salt and the digests of a new erasure. It reuses the salt of the topic's *earlier* ones."""
+    salt = next((erasure.salt for erasure in earlier if erasure.topic == topic), os.urandom(SALT_BYTES).hex())
+    return salt, tuple(sorted({hash_erased_key(key, bytes.fromhex(salt)).hex() for key in keys}))
 
 
 def select_keys(erasures: Iterable[KeyErasure], find_stop: Callable[[KeyErasure], int]) -> ErasedKeys | None:

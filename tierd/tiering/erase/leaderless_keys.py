@@ -14,7 +14,7 @@ from tierd.remote.format.heads import load_head
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.tiering.erase.partition_keys import has_keys
-from tierd.tiering.erase.plan import EraseTarget, Remainder, RemainderKind
+from tierd.tiering.erase.plan import EraseTarget, Remainder
 from tierd.tiering.erase.topic_objects import TopicObjects
 
 
@@ -41,6 +41,5 @@ def check_leaderless(
         command = format_topic_command("erase", str(EraseTarget(topic, part.topic_id)))
         verb = "the keys are" if all(segment_id in known for segment_id in suspects) else "the keys may be"
         detail = f"{verb} in {counted(len(suspects), 'segment')} that no leader can rewrite; erase them with {command}"
-        where = f"{topic}-{part.partition} (topic id {part.topic_id})"
-        remainders.append(Remainder(kind=RemainderKind.NOT_REWRITTEN, where=where, detail=detail, failed=True))
+        remainders.append(Remainder.not_rewritten(topic, part, detail))
     return [*objects.remainders, *remainders]

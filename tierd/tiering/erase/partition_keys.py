@@ -33,7 +33,6 @@ from tierd.tiering.erase.own_eraser import may_be_in_flight
 from tierd.tiering.erase.plan import (
     EraseTarget,
     Remainder,
-    RemainderKind,
     describe_offsets,
 )
 from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects
@@ -60,9 +59,7 @@ class PartitionErasure:
     is_settled: bool = True
 
     def add_remainder(self, detail: str, until_ms: int | None = None) -> None:
-        where = f"{self.erasure.topic}-{self.end.partition} (topic id {self.end.topic_id})"
-        kind = RemainderKind.NOT_REWRITTEN
-        self.remainders.append(Remainder(kind=kind, where=where, detail=detail, failed=True, until_ms=until_ms))
+        self.remainders.append(Remainder.not_rewritten(self.erasure.topic, self.end.part, detail, until_ms))
 
 
 @dataclass(frozen=True, slots=True)

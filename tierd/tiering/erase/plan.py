@@ -86,6 +86,12 @@ class Remainder:
     final: bool = False
     """It has failed, and tierd can never erase it on this server, so the erasure is not retried for it."""
 
+    @classmethod
+    def not_rewritten(cls, topic: str, part: PartitionId, detail: str, until_ms: int | None = None) -> Remainder:
+        """Describe segments of a partition that may still have erased keys."""
+        where = f"{topic}-{part.partition} (topic id {part.topic_id})"
+        return cls(kind=RemainderKind.NOT_REWRITTEN, where=where, detail=detail, failed=True, until_ms=until_ms)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErasedPartition:

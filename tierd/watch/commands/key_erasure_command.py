@@ -16,8 +16,7 @@ from tierd.remote.format.head_pages import segment_tag
 from tierd.remote.format.heads import ALL_OFFSETS, load_head
 from tierd.remote.format.key_erasures import EndProgress, EndState, ErasureEnd, KeyErasure
 from tierd.remote.transfer.priority import Priority
-from tierd.storage.compaction.erased_keys import SALT_BYTES, hash_erased_key
-from tierd.tiering.erase.key_records import MAX_AGE_MS
+from tierd.tiering.erase.key_records import MAX_AGE_MS, hash_keys
 from tierd.tiering.erase.partition_keys import search_index
 from tierd.tiering.erase.plan import ErasePlan, EraseTarget, KeyEraseResult, Remainder, RemainderKind, TopicLiveness
 from tierd.watch.bucket_owner_check import require_unclaimed
@@ -48,8 +47,7 @@ class KeyErasureCommand:
 
     async def record(self, target: EraseTarget, plan: ErasePlan, keys: Sequence[bytes]) -> KeyErasure:
         context, records = self.worker.tierer.context, self.worker.tierer.key_erasures
-        salts = (item.salt for item in await context.blocking(records.read_all) if item.topic == target.topic)
-        salt = next(salts, os.urandom(SALT_BYTES).hex())
+        salt, digests = hash_keys(target.topic, keys, await context.blocking(records.read_all))
         indexed: dict[PartitionId, EndProgress] = {}
 
         async def search(part: PartitionId) -> None:
@@ -78,7 +76,7 @@ class KeyErasureCommand:
             requested_ms=context.clock.now_ms(),
             ends=tuple(ends),
             salt=salt,
-            digests=tuple(sorted({hash_erased_key(key, bytes.fromhex(salt)).hex() for key in keys})),
+            digests=digests,
             node=context.node,
         )
         await context.blocking(partial(records.create, erasure))
@@ -129,10 +127,9 @@ def describe_results(erasure: KeyErasure) -> KeyEraseResult:
             for item in end.progress.problems
         )
         if end.progress.state is EndState.PENDING:
-            where = f"{erasure.topic}-{end.partition} (topic id {end.topic_id})"
             who = "its leader's tierd" if end.is_live else f"node {erasure.node}"
             detail = f"{who} has not finished, and continues when it runs; repeat the command to confirm that"
-            remainders.append(Remainder(kind=RemainderKind.NOT_REWRITTEN, where=where, detail=detail, failed=True))
+            remainders.append(Remainder.not_rewritten(erasure.topic, end.part, detail))
     return KeyEraseResult(
         remainders=tuple(remainders),
         segments={end.part: end.progress.segments for end in erasure.ends},

@@ -5,6 +5,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from html import escape
 from importlib.resources import files
 from itertools import islice
 from typing import Any, Self
@@ -51,15 +52,11 @@ def join(*children: str | None) -> Html:
 
 
 def _escape_text(text: str) -> str:
-    from html import escape
-
     return text if _PLAIN.fullmatch(text) else escape(sanitize(text))
 
 
 def tag(element: str, /, *children: str | None, **attributes: str | None) -> Html:
     """Return an element. In attribute names, a trailing underscore is dropped and the others become hyphens."""
-    from html import escape
-
     pairs = "".join(
         f' {name.rstrip("_").replace("_", "-")}="{escape(value)}"'
         for name, value in attributes.items()

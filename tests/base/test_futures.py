@@ -8,7 +8,7 @@ from tierd.base.futures import shield
 
 
 async def fail_soon():
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0)
     raise RemoteUnavailable("the bucket is unreachable")
 
 

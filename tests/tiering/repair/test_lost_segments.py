@@ -142,10 +142,14 @@ def test_partition_is_checked_daily_and_after_a_failed_read(tmp_path: Path) -> N
         await harness.tierer.retention.tick()
         await harness.local.until(lambda: bool(harness.local.remotes[view.id].lost))
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
-        harness.store.delete([harness.catalog.covering(view.id, lost.base).log_key])  # type: ignore[union-attr]
+        # With a local copy, the repair could end before the sweep does.
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
+        harness.store.delete([harness.catalog.covering(view.id, lost.base).log_key])
+        await harness.tierer.retention.tick()
+        assert harness.local.remotes[view.id].lost == ()
         harness.clock.advance(DAY_MS)
         await harness.tierer.sweeper.tick()
-        assert harness.local.remotes[view.id].lost
+        assert harness.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
 
     run_with_tierer(tmp_path, work)
 

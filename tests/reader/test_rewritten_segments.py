@@ -507,3 +507,28 @@ def test_running_indexer_leaves_a_replaced_segment_to_its_next_run(tmp_path):
         assert index(log).segments == 1
 
     run_with_log(tmp_path, PLAIN, scenario)
+
+
+@pytest.mark.parametrize("missing_sources", [0, 2])
+@pytest.mark.parametrize("settings", [PLAIN, COMPACTED], ids=["merged", "compacted"])
+def test_copy_with_a_newer_head_reads_the_sources_of_a_merge_that_it_lacks(tmp_path, settings, missing_sources):
+    async def scenario(log):
+        await write_segments(log)
+        old = log.list_segments()
+        await log.compact()
+        (new,) = log.list_segments()
+        stems = tuple(segment.stem for segment in (new, *old[len(old) - missing_sources :]))
+        log.store.delete([key for key in log.harness.objects() if key.startswith(stems)])
+        name = {"topic": get_topic(log), "topic_id": log.part.topic_id, "partition": 0}
+        update_head(log.store, log.bucket.keys, lambda head: replace(head, epoch=head.epoch + 1), **name)
+        readable_end = 12 - 2 * missing_sources if settings is PLAIN else 0
+        for depth in (None, LAZY):
+            with open_reader(log.bucket, tmp_path, read_depth=depth) as archive:
+                events = list(archive.read(get_topic(log), Selection()).events())
+            missing = [event for event in events if isinstance(event, MissingRecords)]
+            assert collect(event for event in events if event not in missing) == log.committed[:readable_end]
+            assert [(event.start, event.stop) for event in missing] == [(readable_end, 12)] * (readable_end < 12)
+        assert (VerifyHarness(log.bucket)(DEEP).verdict is Verdict.FAILURE) == (readable_end < 12)
+        assert RestoreHarness(log.bucket, tmp_path)()[0].has_unaccepted_loss == (readable_end < 12)
+
+    run_with_log(tmp_path, settings, scenario)

@@ -47,8 +47,9 @@ faulty one can be selected: its offsets are then reported as lost instead of bei
 
 A *rewritten* segment has the offsets of several others, or fewer records, and its id has a higher *generation*. Rule 6
 comes before the ranking, and makes sure that readers get either all of the old segments or the new one. The head
-decides: an unlisted rewrite loses to an intact listed segment, and a listed one excludes the earlier generations even
-if it is faulty, because they may have erased records. If the head lists neither, the highest generation wins.
+decides: an unlisted rewrite loses to an intact listed segment, and a listed one excludes the earlier generations. If
+the head lists neither, the highest generation wins. A faulty rewrite gives way to its intact sources only if it has
+removed no record, because they may otherwise have erased ones. A copy of a live bucket can lack a new merged segment.
 
 Two steps then add unlisted segments where nothing is selected. An owner in own or mirror mode adds an intact one that
 only rule 2 has excluded, if it ends within the head's offsets and has none that is erased or in an accepted gap
@@ -93,7 +94,7 @@ from tierd.reader.catalog.schema import CatalogSegment
 from tierd.remote.format.claims import OwnerClaim
 from tierd.remote.format.head_pages import Page
 from tierd.remote.format.heads import ALL_OFFSETS, Expiry, Head, with_fitted_expiry
-from tierd.remote.format.rewrites import is_rewritten, read_generation
+from tierd.remote.format.rewrites import is_rewritten, is_thinned, read_generation
 from tierd.remote.format.views import EpochStart
 
 
@@ -153,6 +154,8 @@ class OverlapCriteria:
     """Whether the head is one of watch mode. Several brokers then write, and each gives up its copy of some offsets
     once the head lists them. So a segment with a higher epoch does not outrank a listed one."""
     erased_to: int = 0
+    erased_keys_to: int = 0
+    """Below this offset, two uploads of the same offsets may differ in the records of erased keys."""
     accepted: Sequence[Span] = ()
     """The accepted gaps."""
     log_start: int | None = None
@@ -179,6 +182,7 @@ class OverlapCriteria:
             faulty=frozenset(faulty),
             is_watch_mode=is_watch_mode,
             erased_to=head.erased_end,
+            erased_keys_to=0 if head.rewrites is None else head.rewrites.erased_keys_to,
             accepted=[(gap.start, gap.stop) for gap in head.gaps],
             log_start=head.log_start,
             copied_to=head.copied_to,
@@ -259,6 +263,10 @@ def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriter
     if criteria.unlisted_pages and criteria.faulty:
         selected = _with_unseen_repairs(selected, candidates, criteria)
 
+    if criteria.faulty:
+        unlisted = [segment for segment in _list_intact(candidates, criteria) if not _is_listed(segment, criteria)]
+        selected = [item for segment in selected for item in _find_sources(segment, unlisted, criteria) or [segment]]
+
     if criteria.has_all_claims:
         for segment in candidates:
             if _may_fill_hole(segment, criteria):
@@ -288,19 +296,35 @@ def _resolve_rewrites(segments: list[CatalogSegment], criteria: OverlapCriteria)
 def _list_losers(
     rewritten: CatalogSegment, rivals: Sequence[CatalogSegment], criteria: OverlapCriteria
 ) -> Sequence[CatalogSegment]:
-    replaced = [
-        rival
-        for rival in rivals
-        if not _is_listed(rival, criteria)
-        and _generation(rival) < _generation(rewritten)
-        and all(_may_have_same_epoch(rival, rewritten, start) for start, _ in _split_common_offsets(rival, rewritten))
-    ]
+    replaced = [rival for rival in rivals if not _is_listed(rival, criteria) and _may_be_source(rival, rewritten)]
     if _is_listed(rewritten, criteria):
         return replaced
     if any(_is_listed(rival, criteria) for rival in _list_intact(rivals, criteria)):
         return [rewritten]
     is_undisputed = len(replaced) == len(rivals) and rewritten.remote.segment_id not in criteria.faulty
     return replaced if is_undisputed else ()
+
+
+def _find_sources(
+    merged: CatalogSegment, ranked: Iterable[CatalogSegment], criteria: OverlapCriteria
+) -> list[CatalogSegment]:
+    """Rule 6: if *merged* is faulty and has all records of its sources, return those among *ranked*, ascending."""
+    segment_id, (base, stop) = merged.remote.segment_id, _span(merged)
+    has_all_records = is_rewritten(segment_id) and not is_thinned(segment_id) and base >= criteria.erased_keys_to
+    sources: list[CatalogSegment] = []
+    if has_all_records and segment_id in criteria.faulty:
+        for segment in ranked:
+            is_inside = base <= segment.remote.base and segment.remote.next_base <= stop
+            is_excluded = extends_into_later_run(segment, criteria) or is_erased(segment, criteria)
+            if is_inside and not is_excluded and _may_be_source(segment, merged):
+                _insert_unless_overlapping(sources, segment)
+    return sources
+
+
+def _may_be_source(segment: CatalogSegment, rewritten: CatalogSegment) -> bool:
+    common = _split_common_offsets(segment, rewritten)
+    is_older = _generation(segment) < _generation(rewritten)
+    return is_older and all(_may_have_same_epoch(segment, rewritten, start) for start, _ in common)
 
 
 def _iter_overlapping(segments: Iterable[CatalogSegment]) -> Iterator[list[CatalogSegment]]:

@@ -11,7 +11,7 @@ from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
 from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.records import open_reader, read_all
-from kit.harnesses.verify import VerifyHarness, flip, replaced
+from kit.harnesses.verify import DEEP, VerifyHarness, flip, replaced
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.offset_ranges import subtract
 from tierd.reader.verify.findings import Verdict
@@ -198,6 +198,14 @@ def test_a_partly_lost_transaction_stays_hidden(scene):
     assert all(entry.txn_first_offset is None for entry in parse_snapshot(last.read_index_files().producer_snapshot))
     scene.archive()
     assert scene.read_committed() == [b"whole", b"4", b"5", b"2"]
+
+    def verify(*accepted):
+        log.update_head(lost=((4, 7),), gaps=tuple(Gap(start=start, stop=stop, reason="") for start, stop in accepted))
+        (report,) = VerifyHarness(scene.bucket)(DEEP).checkpoint.reports
+        return [(item.start, item.stop) for item in report.ranges if item.verdict is Verdict.FAILURE]
+
+    assert verify((4, 7)) == list(last.hidden), "reads lack them"
+    assert verify((4, 7), *last.hidden) == []
 
 
 def test_deleted_offsets_and_ended_topics_are_left_out(scene):

@@ -29,7 +29,7 @@ from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 
 _UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
-UNKNOWN = "its marker is lost, or Kafka's cleaner has removed it before it was archived"
+UNKNOWN = "a part of it is lost, or Kafka's cleaner has removed its marker before it was archived"
 _IN_GAP = "its marker may be in the missing offsets that follow"
 
 
@@ -65,6 +65,11 @@ def find_uncommitted(
     return {records: faulty[producer_id] for producer_id, records in affected.items() if producer_id in faulty}
 
 
+def _list_hidden(bucket: Bucket, segment: RemoteSegment) -> list[OpenTransaction]:
+    unknown = (entry for entry in read_aborted(bucket, segment) if outcome_of(entry) is TransactionOutcome.UNKNOWN)
+    return [OpenTransaction(entry.producer_id, entry.first_offset, entry.marker_offset) for entry in unknown]
+
+
 def _is_faulty(decision: Decision) -> bool:
     return decision.outcome is TransactionOutcome.UNKNOWN or not decision.is_indexed
 
@@ -87,18 +92,25 @@ class TransactionCheck:
     def estimate_cost(self, segment: RemoteSegment) -> Cost:
         """Return the cost of `run` if no transaction is open after *segment*."""
         size_bytes = segment.layout.producer_snapshot.length
-        return Cost(1, size_bytes) if self.may_disagree and size_bytes > HEAD_BYTES else Cost()
+        cost = Cost(1, size_bytes) if self.may_disagree and size_bytes > HEAD_BYTES else Cost()
+        return cost.plus(Cost(1, 0)) if self._may_hide_transactions(segment) else cost
 
     def run(self, bucket: Bucket, segment: RemoteSegment) -> list[Finding]:
-        """Makes requests only if the segments may disagree, or a gap follows. Raises RemoteUnavailable."""
+        """Makes requests only if the segments may disagree, or offsets are missing. Raises RemoteUnavailable."""
         covering, end = self.partition.authoritative.find_covering, segment.next_base
         while (later := covering(end)) is not None and not later.size_bytes:
             end = later.next_base
         precedes_gap = later is None and end < (self.partition.copied_to or 0)
-        if not (self.may_disagree or precedes_gap):
-            return []
+        found: dict[OpenTransaction, Decision | None] = {}
         try:
-            found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
+            if self.may_disagree or precedes_gap:
+                found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
+            if self._may_hide_transactions(segment):
+                ends = {(item.producer_id, item.last_offset) for item in found}
+                hidden = (
+                    item for item in _list_hidden(bucket, segment) if (item.producer_id, item.last_offset) not in ends
+                )
+                found |= dict.fromkeys(hidden, Decision(TransactionOutcome.UNKNOWN, is_indexed=True))
         except CorruptFile, KeyMissing, NotFound, RequestRefused:
             return []  # the check of that segment reports it
         findings = []
@@ -120,6 +132,11 @@ class TransactionCheck:
             reason = f"a transaction of producer {producer_id} {outcome}"
             findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id, kind))
         return findings
+
+    def _may_hide_transactions(self, segment: RemoteSegment) -> bool:
+        """After a loss, a transaction may lack its first records. It is then hidden even if it has a marker."""
+        follows_loss = any(start < segment.next_base for start, _ in self.partition.losses.recorded)
+        return follows_loss and segment.layout.transaction is not None
 
     def _find_loss_of_marker(self, decision: Decision, last_offset: int) -> int | None:
         """Return the start of the recorded loss that explains why a transaction has no marker."""

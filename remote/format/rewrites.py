@@ -63,7 +63,7 @@ class RewriteState:
     has_rewritten: bool = False
     """Whether the partition may have a rewritten segment. Its head then has a version that release 0.4.0 refuses."""
     earlier_end: int = 0
-    """An earlier release may have uploaded the segments below this offset."""
+    """The segments below this offset may be from an earlier release, or from before a promotion."""
     compacts_earlier: bool = False
     """Whether `tierd compact TOPIC` has allowed the compaction of those segments."""
     merged_to: int = 0

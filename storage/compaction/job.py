@@ -88,7 +88,7 @@ class CleanReport:
 
 # --- Decides whether and how far to compact a partition. The functions are pure.
 # Two rules are added to Kafka's. Unflushed segments are not compacted, so that no file is replaced during its flush.
-# Nor are the copies of segments that an earlier release has uploaded, which an upgrade must leave as they are.
+# Nor are the copies of segments that were uploaded before an upgrade or a promotion, which keep their history.
 FirstTimestamp = Callable[[SegmentView], int | None]
 """Returns the max timestamp of a segment's first batch, or None. Called only if max.compaction.lag.ms is set."""
 

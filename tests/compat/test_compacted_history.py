@@ -21,7 +21,7 @@ def test_history_stays_until_its_topic_is_named(installation, has_lost_catalog):
         latest = write_round(installation, daemon.address, "e")
         (row,) = installation.json("compact")["partitions"]
         assert [(item["start"], item["stop"], item["reason"]) for item in row["not_rewritten"]] == [
-            (0, len(history), "earlier release")
+            (0, len(history), "history")
         ]
         assert read_records(daemon.address, ["state"]) == {"state": history + latest}
         assert "`tierd compact state`" in installation.run("status", *installation.config).out

@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from kit.checkers.marker_search import search_files
@@ -225,3 +226,27 @@ def test_topics_show_the_cleanup_policy_of_the_source(tmp_path, start, capsys):
     check()
     (tmp_path / "bucket").rename(tmp_path / "unmounted")
     assert run("list")[1][:3] == ["table", "1", "unknown"]
+
+
+def test_promotion_keeps_the_archived_history_until_its_topic_is_named(start, source, mirror, capsys):
+    def compact(daemon, *topic):
+        daemon_ops.copy(daemon, roll=True)
+        rows = json.loads(tierd(capsys, "compact", *topic, "--json", *daemon.location_args).out)["partitions"]
+        kept = [(item["start"], item["stop"], item["reason"]) for row in rows for item in row["not_rewritten"]]
+        read = tierd(capsys, "cat", "table", "--remote", mirror.remote, "--json")
+        return kept, [json.loads(line)["offset"] for line in read.out.splitlines()]
+
+    def update(daemon):
+        producer = Producer({"bootstrap.servers": daemon.address})
+        for _ in range(3):
+            producer.produce("table", key=b"key", value=b"value")
+        assert producer.flush(transactions.WAIT_S) == 0
+
+    daemon_ops.create(source, "table", cleanup_policy="compact")
+    update(source)
+    assert compact(start(mirror), "table") == ([(0, 3, "backup")], [0, 1, 2])
+    mirror.stop()
+    promoted = start(mirror.promoted())
+    update(promoted)
+    assert compact(promoted) == ([(0, 3, "history")], [0, 1, 2, 5])
+    assert compact(promoted, "table") == ([], [5])

@@ -269,7 +269,8 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         # Why a segment is not compacted or merged
         "locked": "no action needed: a later run rewrites them, after the lock or the hold has ended",
         "cold": "copy the objects to the default storage class and run `tierd compact`, if that is worth its cost",
-        "earlier release": "run `tierd compact TOPIC`, if you do not need the superseded records",
+        "history": "run `tierd compact TOPIC`, if you do not need the superseded records",
+        "backup": "set tierd.archive.compact=true for the topic, if you do not need the superseded records",
         "unknown outcome": "no action needed: their records stay, and so do the later tombstones",
         # Why a segment is still in the bucket
         "within limits": "wait, or lower the limit shown",

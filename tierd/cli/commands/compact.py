@@ -25,8 +25,8 @@ def compact(options: CommandLineOptions, topic: str | None, dry_run: bool, as_js
     The command does what the settings allow, in the bucket and on the local disk. It does not close active segments;
     run `tierd copy --wait --roll` first to include them. In watch mode, run it on every node.
 
-    With TOPIC, it also compacts what an earlier release has uploaded, and so does the daemon from then on. That
-    history is deleted after tierd.delete.delay.ms.
+    With TOPIC, it also compacts the history from before an upgrade or a promotion, and so does the daemon from then on.
+    That history is deleted after tierd.delete.delay.ms.
 
     Exits with 3 if some of the work must wait. Segments that are locked or in a cold storage class are only listed.
     """
@@ -57,6 +57,7 @@ def _print_text(result: Mapping[str, Any]) -> None:
 def format_unrewritten(document: Mapping[str, Any]) -> Iterator[str]:
     for item in document["not_rewritten"]:
         offsets = f"{format_offsets(item['start'], item['stop'])} ({size(item['bytes'])})"
-        yield f"{offsets} are not compacted or merged: {item['detail']}; next: {item['next']}"
+        action = "compacted" if item["reason"] in ("history", "backup") else "compacted or merged"
+        yield f"{offsets} are not {action}: {item['detail']}; next: {item['next']}"
     if document["rewrite_waits"]:
         yield f"compaction and merging wait: {sanitize(document['rewrite_waits'])}"

@@ -96,7 +96,7 @@ class Promotion:
             tierer.local_state.topic_changed(state)
 
     def _plan_row(self, row: TopicRow, source: KafkaTopicSettings | None, defaults: TopicDefaults) -> TopicRow:
-        """Own mode never compacts what is uploaded, so the cleanup policy applies. Retention stays the mirror's."""
+        """The cleanup policy applies, because the archived history is not compacted. Retention stays the mirror's."""
         row = replace(row, adopted=False)
         policy = SourcePolicy.UNKNOWN if source is None else source.source_policy
         mirrored = defaults.apply_source_policy(row.name, replace(defaults, mirrored=True).resolve(row.name), policy)

@@ -24,7 +24,10 @@ class Obstacle(StrEnum):
 
     LOCKED = "locked"
     COLD = "cold"
-    EARLIER_RELEASE = "earlier release"
+    HISTORY = "history"
+    """They were uploaded when the archive was not meant to be compacted."""
+    BACKUP = "backup"
+    """The archive of a Kafka cluster is compacted only on request."""
     UNKNOWN_OUTCOME = "unknown outcome"
     """They have lost offsets, or a transaction whose marker is lost."""
 

@@ -68,7 +68,8 @@ class RewriteReports:
                 result = RewriteResult(name=view.name, waiting=str(error))
                 errors.append(error)
             earlier = () if dry and is_named else self._list_earlier(view)
-            results.append(replace(result, skipped=join_skipped([*earlier, *result.skipped])))
+            backup = self._list_backup(view) if is_named else ()
+            results.append(replace(result, skipped=join_skipped([*backup, *earlier, *result.skipped])))
             if sizes[view.id]:
                 on_work(view, 2 * sizes[view.id])
 
@@ -108,9 +109,8 @@ class RewriteReports:
             return None
         last = self.rewriter.last_results.get(part) or RewriteResult(name=view.name)
         skipped = (item for item in last.skipped if item.stop > view.log_start)
-        return RewriteResult(
-            name=view.name, skipped=join_skipped([*self._list_earlier(view), *skipped]), waiting=last.waiting
-        )
+        kept = [*self._list_backup(view), *self._list_earlier(view)]
+        return RewriteResult(name=view.name, skipped=join_skipped([*kept, *skipped]), waiting=last.waiting)
 
     def list_notes(self) -> Iterator[str]:
         """Yield what the compaction of each topic's earlier uploads would save."""
@@ -122,22 +122,27 @@ class RewriteReports:
                 partitions[view.name.topic] += 1
         for topic in sorted(sizes):
             yield (
-                f"topic {topic} keeps the history that an earlier release uploaded to "
+                f"topic {topic} keeps the history from before an upgrade or a promotion in "
                 f"{counted(partitions[topic], 'partition')}; {format_topic_command('compact', topic)} removes the "
                 f"superseded records from it, which saves up to {size(sizes[topic])}"
             )
 
     def _list_earlier(self, view: PartitionView) -> list[SkippedRange]:
+        stop = self.context.catalog.read_rewrites(view.id).protected_end if self.rewriter.compacts(view) else 0
+        detail = "they are from before an upgrade or a promotion, or their head was lost"
+        return self._list_below(view, stop, Obstacle.HISTORY, detail)
+
+    def _list_backup(self, view: PartitionView) -> list[SkippedRange]:
+        keeps_all = self.rewriter.is_backup(view) and not view.settings.tierd_archive_compact
+        stop = self.context.catalog.copied_to(view.id) if keeps_all else 0
+        return self._list_below(view, stop, Obstacle.BACKUP, "the archive of a Kafka cluster keeps every value")
+
+    def _list_below(self, view: PartitionView, stop: int, obstacle: Obstacle, detail: str) -> list[SkippedRange]:
         catalog = self.context.catalog
-        if not self.rewriter.compacts(view) or (stop := catalog.read_rewrites(view.id).protected_end) <= view.log_start:
-            return []
-        if not catalog.is_loaded(view.id):
+        if stop <= view.log_start or not catalog.is_loaded(view.id):
             return []
         size_bytes = catalog.bytes_above(view.id, view.log_start) - catalog.bytes_above(view.id, stop)
-        detail = "an earlier release may have uploaded them, or their head was lost"
-        found = SkippedRange(
-            start=view.log_start, stop=stop, size_bytes=size_bytes, obstacle=Obstacle.EARLIER_RELEASE, detail=detail
-        )
+        found = SkippedRange(start=view.log_start, stop=stop, size_bytes=size_bytes, obstacle=obstacle, detail=detail)
         return [found] if size_bytes else []
 
 

@@ -144,14 +144,17 @@ class Rewriter:
 
     def compacts(self, view: PartitionView) -> bool:
         """Return whether the partition's archive is compacted. That of a Kafka cluster is a backup by default."""
-        context = self._context
-        if not context.options.cleaner.enabled:
-            return False
+        is_wanted = view.settings.tierd_archive_compact if self.is_backup(view) else self._is_compacted(view)
+        return is_wanted and self._context.options.cleaner.enabled
+
+    def is_backup(self, view: PartitionView) -> bool:
+        """Return whether the partition is the archive of one that a Kafka cluster compacts."""
         if isinstance(view, KafkaLogView):
-            return view.settings.tierd_archive_compact and view.kafka_log.is_compacted
-        if context.options.has_source:
-            return view.settings.tierd_archive_compact and view.id.topic_id in context.compacted_in_source
-        return view.settings.compacted
+            return view.kafka_log.is_compacted
+        return self._context.options.has_source and view.id.topic_id in self._context.compacted_in_source
+
+    def _is_compacted(self, view: PartitionView) -> bool:
+        return view.settings.compacted and not (isinstance(view, KafkaLogView) or self._context.options.has_source)
 
     async def tick(self) -> None:
         """Compact and merge the partitions that are due."""
@@ -190,7 +193,7 @@ class Rewriter:
     ) -> RewriteResult:
         """Compact and merge the partition whatever its dirty ratio and the age of its segments.
 
-        *includes_earlier* allows, from now on, the compaction of what an earlier release has uploaded. *report*
+        *includes_earlier* allows, from now on, the compaction of the history below `earlier_end`. *report*
         receives the size of each piece of finished work. Raises TierdError and OSError.
         """
         context = self._context

@@ -42,9 +42,18 @@ from tierd.reader.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, 
 from tierd.reader.wal.plan import check_for_late_commits
 from tierd.reader.wal.tail import WalTail, read_wal_tail
 from tierd.remote.errors import WrongBucket
-from tierd.remote.format.claims import Archive, OwnerClaim, check_archive, create_archive, is_foreign, read_archive
+from tierd.remote.format.claims import (
+    Archive,
+    OwnerClaim,
+    check_archive,
+    create_archive,
+    is_foreign,
+    read_archive,
+    read_cut_record,
+)
 from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.heads import Head, StoredHead, read_head
+from tierd.remote.format.rewrites import RewriteState
 from tierd.remote.format.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.format.views import ClaimState
 from tierd.remote.object_keys import HeadKey, TopicFileKey
@@ -187,11 +196,13 @@ class BucketReconciler:
 
         Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
         """
-        claims = self._check_identity_and_owner(request)
+        archive, claims = self._check_identity_and_owner(request)
         forget_claimed(self.catalog, {str(claim.incarnation): claim.epoch for claim in claims if claim.topics})
         metadata = self._read_metadata(request, claims)
         partitions, heads = self._load_partitions(request, claims, metadata)
         require_keys_decrypt(self.catalog, self.bucket)
+        if not self.is_mirror and archive is not None and archive.kafka_cluster is not None:
+            self._protect_history()
         superseded = tuple(row for partition in partitions for row in partition.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
         faulty = tuple(segment for partition in partitions for segment in partition.faulty)
@@ -226,8 +237,8 @@ class BucketReconciler:
         return self._add_wal_groups(request, found)
 
     # --- the phases of `run` -----------------------------------------------------------------------------------------
-    def _check_identity_and_owner(self, request: OpenRequest) -> list[OwnerClaim]:
-        """Return the claims, oldest first. Raise StartRefused unless this run may have the bucket."""
+    def _check_identity_and_owner(self, request: OpenRequest) -> tuple[Archive | None, list[OwnerClaim]]:
+        """The claims are oldest first. Raise StartRefused unless this run may have the bucket."""
         try:
             archive, claims = self._read_identity(request)
         except ArchiveMissing, CorruptFile:
@@ -245,7 +256,20 @@ class BucketReconciler:
             archive = self._load_archive_id(archive, request)
         if archive is not None:
             save_archive(self.catalog, archive)
-        return claims
+        return archive, claims
+
+    def _protect_history(self) -> None:
+        """Keep own mode from compacting the backup of a Kafka cluster unasked. That ends at the cut."""
+
+        def protect(end: int, state: RewriteState) -> RewriteState:
+            return state if state.cleaned_to else replace(state, earlier_end=max(state.earlier_end, end))
+
+        cut = read_cut_record(self.bucket.store, self.bucket.keys)
+        for topic in () if cut is None else cut.topics:
+            for number, end in topic.first_append.items():
+                self.catalog.update_rewrites(
+                    PartitionId(topic.topic_id, number), partial(protect, end), is_urgent=False
+                )
 
     def _read_metadata(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> _BucketMetadata:
         """Read in parallel what does not depend on the segments, and load the topic files into the catalog."""

@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -16,12 +17,14 @@ from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
 from tierd.broker.worker.client import WorkerClient
-from tierd.ipc.rpc import pack, unpack
+from tierd.broker.worker.handlers import WorkerHandlers, clean_partition
+from tierd.ipc.rpc import RpcPeer, pack, unpack
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.batch_validation import RecordChecks, validate_batch_bytes
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -80,6 +83,25 @@ def test_cleaned_groups_arrive_in_order_before_the_report(written: tuple[LogDire
     with_worker(work)
     assert len(records(log.directory)) < before
     assert plan(log, history.clock_ms) is None
+
+
+def test_groups_precede_the_report_if_the_cleaner_ends_before_the_event_loop_continues(written, monkeypatch):
+    _, log, history = written
+    submit, taken = ThreadPoolExecutor.submit, []
+
+    def submit_and_wait(self, *arguments):
+        wait([future := submit(self, *arguments)])
+        return future
+
+    async def run():
+        client = RpcPeer("the worker", lambda body, fds: worker.receive(body, []), WorkerGone)
+        worker = RpcPeer("the broker", lambda body, fds: client.receive(body, []), WorkerGone)
+        WorkerHandlers(worker, PosixDisk())
+        report = await client.stream(clean_partition(job_of(log, history)), taken.append)
+        assert sum(group.size_bytes for group in taken) == report.bytes_after > 0
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
+    asyncio.run(run())
 
 
 def test_worker_starts_on_first_use_and_is_reused(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:

@@ -41,13 +41,15 @@ class WorkerHandlers:
 
     async def _clean(self, call: Call, job: CleanJob | EraseJob) -> CleanReport:
         def send_group(group: CleanedGroup) -> None:
-            # The reply also goes through the event loop, so it follows the last group.
             self._loop.call_soon_threadsafe(call.send_progress, group)
 
         def clean() -> CleanReport:
             return Cleaner(job, self._disk, send_group, lambda: call.cancelled).run()
 
-        return await self._loop.run_in_executor(self._cleaner_thread, clean)
+        try:
+            return await self._loop.run_in_executor(self._cleaner_thread, clean)
+        finally:
+            await asyncio.sleep(0)  # The groups must precede the reply, but awaiting a finished thread does not yield.
 
     async def _run_cleaner[Input, Result](self, step: Callable[[Input], Result], argument: Input) -> Result:
         return await self._loop.run_in_executor(self._cleaner_thread, step, argument)

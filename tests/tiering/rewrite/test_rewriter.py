@@ -97,6 +97,22 @@ def test_compaction_starts_by_itself_once_half_of_the_archive_is_dirty(tmp_path)
     run_with_log(tmp_path, COMPACTED, scenario)
 
 
+@pytest.mark.parametrize(("scratch_bytes", "downloads"), [(2**20, 1), (100, 2)])
+def test_dirty_segment_is_downloaded_once_if_the_scratch_space_holds_it(
+    tmp_path, monkeypatch, scratch_bytes, downloads
+):
+    async def scenario(log):
+        await write_updates(log)
+        keys, requests = [segment.log_key for segment in log.list_segments()], []
+        log.store.before = lambda *request: requests.append(request)
+        await log.compact()
+        assert [requests.count(("get", key)) for key in keys] == [downloads] * len(keys)
+        assert log.read_committed() == log.committed[-2:]
+
+    monkeypatch.setattr("tierd.tiering.rewrite.replacement._SCRATCH_BYTES", scratch_bytes)
+    run_with_log(tmp_path, COMPACTED, scenario)
+
+
 def test_record_whose_marker_is_not_archived_supersedes_nothing(tmp_path):
     async def scenario(log):
         log.put((b"a", b"committed"))

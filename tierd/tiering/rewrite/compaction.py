@@ -14,6 +14,7 @@ the keys after the last complete pass are mapped again. Event loop thread only.
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
@@ -49,6 +50,8 @@ class CompactionPass:
 
     context: TiererContext
     replacer: SegmentReplacer
+    map_lock: asyncio.Lock
+    """Held while the pass uses the offset map. The next partition can begin during the last uploads."""
     view: PartitionView
     limits: GroupLimits
     stop: int
@@ -78,8 +81,12 @@ class CompactionPass:
         complete_end = _find_first_hole(rewritable, view.log_start)
         first_dirty = state.complete_to if complete_end > max(state.complete_to, view.log_start) else state.cleaned_to
         first_dirty = max(first_dirty, rewritable[0].remote.base)
-        mapped_to = await self._map_keys(readable, first_dirty, aborted)
-        await self._rewrite([row for row in rewritable if row.remote.base < mapped_to], state)
+        async with AsyncExitStack() as using_map:
+            await using_map.enter_async_context(self.map_lock)
+            dirty = [row for row in rewritable if row.remote.next_base > first_dirty]
+            await using_map.enter_async_context(self.replacer.keeping(dirty))
+            mapped_to = await self._map_keys(readable, first_dirty, aborted)
+            await self._rewrite([row for row in rewritable if row.remote.base < mapped_to], state, using_map)
 
         def advance(old: RewriteState) -> RewriteState:
             is_complete = first_dirty <= max(old.complete_to, rewritable[0].remote.base)
@@ -164,7 +171,7 @@ class CompactionPass:
         await self.replacer.visit_each(groups, map_group)
         return mapped_to if is_full else max(first_dirty, rows[-1].remote.next_base)
 
-    async def _rewrite(self, rows: Sequence[CatalogSegment], state: RewriteState) -> None:
+    async def _rewrite(self, rows: Sequence[CatalogSegment], state: RewriteState, using_map: AsyncExitStack) -> None:
         view = self.view
         settled_before_ms = find_settled_before_ms(view.settings, self.context.clock_guard)
         # A marker looks needless if the records of its transaction are in a segment that the pass does not read.
@@ -174,7 +181,11 @@ class CompactionPass:
         skips = _list_skips(groups, rows)
 
         async def clean(number: int, download: Download) -> tuple[RewrittenGroup, Removal]:
-            return await self.replacer.clean(view, download, RemoveSuperseded(keep_from), follows_skipped=skips[number])
+            removal = RemoveSuperseded(keep_from)
+            cleaned = await self.replacer.clean(view, download, removal, follows_skipped=skips[number])
+            if number == len(groups) - 1:
+                await using_map.aclose()
+            return cleaned
 
         await self.replacer.rewrite_each(view, groups, clean, self.totals, self.report)
 

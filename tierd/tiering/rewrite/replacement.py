@@ -17,18 +17,18 @@ import asyncio
 import logging
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from pathlib import Path
 from tempfile import mkdtemp
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
 from tierd.base.files import path_exists
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.bucket import COLD
 from tierd.config.state_files import REWRITES
 from tierd.config.topic_settings import MIB
@@ -109,6 +109,16 @@ class Download:
         return SourceGroup(directory=self.directory, sources=sources, follows_skipped=follows_skipped)
 
 
+@dataclass(slots=True)
+class _KeptSources:
+    """The segments that are read twice, and the indexes of those that are in the *directory*."""
+
+    directory: Path
+    ids: Set[Uuid]
+    size_bytes: int
+    indexes: dict[Uuid, IndexFiles] = field(default_factory=dict)
+
+
 class ThreadCleanerHost:
     """Runs the cleaner in this process. The daemon uses a worker process instead, so that reads keep the GIL."""
 
@@ -148,7 +158,8 @@ class SegmentReplacer:
         self._runner = runner
         self._on_unreadable = on_unreadable
         self._scratch = context.options.state_dir / REWRITES
-        self._space = SizeGate(lambda: _SCRATCH_BYTES, always=1)
+        self._kept: _KeptSources | None = None
+        self._space = SizeGate(lambda: _SCRATCH_BYTES - (self._kept.size_bytes if self._kept else 0), always=1)
         self._entering = asyncio.Lock()
         self._cleaning_up = asyncio.Lock()
         self._sessions = 0
@@ -319,7 +330,7 @@ class SegmentReplacer:
         last_indexes: list[IndexFiles] = []
 
         async def fetch(row: CatalogSegment) -> None:
-            files = await self.read(row, partial(self._download, row, directory))
+            files = await self.read(row, partial(self._download_or_take, row, directory))
             aborted.extend(parse_txn_index(files.transaction or b""))
             if row is last:
                 last_indexes.append(files)
@@ -330,6 +341,19 @@ class SegmentReplacer:
             await self._context.bucket.transfers.for_each(with_objects, fetch, _DOWNLOADS_PER_GROUP)
             aborted.sort(key=lambda entry: entry.marker_offset)
             yield Download(rows, directory, last_indexes[0], tuple(aborted))
+
+    @asynccontextmanager
+    async def keeping(self, rows: Sequence[CatalogSegment]) -> AsyncIterator[None]:
+        """Keep the first download of *rows* for the second, in up to half of the scratch space. Not reentrant."""
+        totals = accumulate(row.remote.size_bytes for row in rows)
+        kept = [row for row, total_bytes in zip(rows, totals, strict=True) if total_bytes <= _SCRATCH_BYTES // 2]
+        directory = self._create_directory(0)
+        self._kept = _KeptSources(directory, {row.remote.segment_id for row in kept}, measure(kept))
+        try:
+            yield
+        finally:
+            self._kept = None
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
     @asynccontextmanager
     async def reserve_directory(self, size_bytes: int) -> AsyncIterator[Path]:
@@ -354,6 +378,19 @@ class SegmentReplacer:
                 "tierd.disk.reserve.bytes; free space on this file system"
             )
         return Path(mkdtemp(dir=self._scratch))
+
+    def _download_or_take(self, row: CatalogSegment, directory: Path) -> IndexFiles:
+        """Blocking."""
+        kept, segment_id, name = self._kept, row.remote.segment_id, log_file(row.remote.base)
+        if kept is None or segment_id not in kept.ids:
+            return self._download(row, directory)
+        if segment_id in kept.indexes:
+            os.rename(kept.directory / name, directory / name)
+            return kept.indexes.pop(segment_id)
+        files = self._download(row, directory)
+        os.link(directory / name, kept.directory / name)
+        kept.indexes[segment_id] = replace(files, offset=b"", timestamp=b"")  # the cleaner builds those again
+        return files
 
     def _download(self, row: CatalogSegment, directory: Path) -> IndexFiles:
         """Write the segment's log to *directory*, and return its indexes. A rewrite must not hide damage. Blocking."""

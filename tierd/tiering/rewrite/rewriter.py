@@ -111,7 +111,7 @@ class Rewriter:
         self._merge_due_ms: dict[PartitionId, int] = {}
         self._failures: dict[PartitionId, int] = {}
         self._locks: WeakValueDictionary[PartitionId, asyncio.Lock] = WeakValueDictionary()
-        self._compacting = asyncio.Lock()
+        self._map_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[RewriteResult]] = set()
 
     def start(self) -> None:
@@ -304,6 +304,7 @@ class Rewriter:
             run = CompactionPass(
                 context=self._context,
                 replacer=self.replacer,
+                map_lock=self._map_lock,
                 view=view,
                 limits=self.read_limits(view),
                 stop=stop,
@@ -311,8 +312,7 @@ class Rewriter:
                 totals=result.totals,
                 report=report,
             )
-            async with self._compacting:
-                has_more = await run.run()
+            has_more = await run.run()
             result.skipped = run.skipped
             await self._add_mark(view := self._context.views.get(view.id, view))
             if has_more and not is_forced:

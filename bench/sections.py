@@ -33,6 +33,7 @@ SECTIONS = {
             "bench.archive copy replay verify restore --rounds 3",
             "bench.archive import watch",
             "bench.archive merge compact --rounds 3",
+            "bench.archive quiet",
             "bench.archive restore --shape 48x16MiB --variant https --variant zstd-encrypted",
             "bench.archive busy",
         ],

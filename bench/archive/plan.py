@@ -43,6 +43,7 @@ FIGURE_ROWS = {
 REWRITE_ROWS = {
     "merge": Row(rewrite_rows.measure_merge, ("4x32x4MiB", "20x24x16KiB")),
     "compact": Row(rewrite_rows.measure_compaction, ("4x4x32MiB",)),
+    "quiet": Row(rewrite_rows.measure_quiet_year, ("1x16KiB",)),
 }
 ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS, *REWRITE_ROWS, *FIGURE_ROWS)
 

@@ -1,20 +1,24 @@
-"""The rows that rewrite a topic in the bucket: merge and compact."""
+"""The rows that rewrite a topic in the bucket: merge, compact and quiet."""
 
 import json
+import time
 from collections.abc import Iterator
 
 from bench import raw_client
 from bench.archive import baseline, topics
-from bench.archive.results import Comparison
+from bench.archive.results import Comparison, Figure, Measurement
 from bench.archive.testbed import Testbed
 from bench.archive.topics import check_equal
 from bench.archive.workload import TOPIC, Workload
+from kit.clients import traffic
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon
+from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.crc import crc32c
 
 _PREFIX = "rewritten"
 _TARGET_RATIO = 1.5
+_QUIET_HOURS = 365 * 24
 
 
 def measure_merge(testbed: Testbed) -> Iterator[Comparison]:
@@ -33,6 +37,29 @@ def measure_compaction(testbed: Testbed) -> Iterator[Comparison]:
         raw_client.send_produce_frames(daemon.address, TOPIC, _iter_updates(workload))
         superseded = workload.partition_batches // 2 * workload.batch_records * workload.shape.partitions
         yield _measure_rewrite(testbed, daemon, "compact", removed_records=superseded)
+
+
+def measure_quiet_year(testbed: Testbed) -> Iterator[Figure]:
+    """Read a year of hourly segments with a consumer, before and after they are merged."""
+    first_ms = time.time_ns() // 10**6 - _QUIET_HOURS * HOUR_MS
+    sent = [traffic.Message(hour, b"key", bytes(100), first_ms + hour * HOUR_MS) for hour in range(_QUIET_HOURS)]
+
+    def read_all() -> float:
+        with testbed.measure("quiet", None) as measurement:
+            daemon_ops.read_back(daemon, TOPIC, sent)
+        return measurement.seconds
+
+    with testbed.serve(_PREFIX) as daemon:
+        daemon_ops.create(daemon, TOPIC, segment_ms=str(HOUR_MS // 2))
+        traffic.produce_confluent(daemon.address, TOPIC, sent, **{"batch.num.messages": 1})
+        for command in (("copy", "--roll", "--wait"), ("evict",)):
+            testbed.run_command(Measurement(), *command, *daemon.location_args)
+        before_s = read_all()
+        output = testbed.run_command(Measurement(), "compact", "--json", *daemon.location_args)
+        (result,) = json.loads(output)["partitions"]
+        after_s = read_all()
+    details = f"{result['segments_before']} segments in {before_s:.1f} s, {result['segments_after']} in {after_s:.1f} s"
+    yield testbed.figure("quiet", "read time after merging, over that before", after_s / before_s, 0.1, details)
 
 
 def _iter_updates(workload: Workload) -> Iterator[bytes]:

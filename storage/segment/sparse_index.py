@@ -8,15 +8,12 @@ import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from struct import Struct
-from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
 from tierd.storage.format.batch_header import NO_TIMESTAMP
+from tierd.storage.format.batch_walk import IndexedRun, IndexState
 from tierd.storage.format.indexes import OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES
-
-if TYPE_CHECKING:
-    from tierd.storage.format.batch_walk import IndexedRun, IndexState
 
 _U32 = "I"
 _I64 = "q"
@@ -221,8 +218,6 @@ class IndexBuilder:
     @property
     def state(self) -> IndexState:
         """What the loops of `batch_walk` need to index a whole run."""
-        from tierd.storage.format.batch_walk import IndexState
-
         indexed_ms = self.times.timestamps[-1] if self.times.timestamps else NO_TIMESTAMP
         return IndexState(self.offsets.base, self.since_bytes, self.max_timestamp_ms, self.max_offset, indexed_ms)
 

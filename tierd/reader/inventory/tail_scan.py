@@ -18,7 +18,7 @@ from tierd.reader.catalog.segment_loader import list_partition
 from tierd.reader.catalog.unloaded_pages import ScanNeeded
 from tierd.reader.inventory.head_summary import HeadSummary, parse_entry
 from tierd.reader.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
-from tierd.reader.listing.page_loader import has_offsets_of, load_intact_rows
+from tierd.reader.listing.folders import has_offsets_of, load_intact_rows
 from tierd.remote.format.head_pages import HeadEntry, Page, PageTotals
 from tierd.remote.format.heads import LossMap
 from tierd.remote.stores.factory import Bucket

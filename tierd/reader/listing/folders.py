@@ -4,12 +4,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.reader.catalog.lost_segments import find_faults
-from tierd.reader.catalog.schema import CatalogSegment
-from tierd.remote.object_keys import OFFSET_DIGITS, Keys, SegmentObject
+from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment
+from tierd.reader.catalog.segment_loader import group_segments, load_row, row_from_head
+from tierd.remote.format.head_pages import HeadEntry, Page
+from tierd.remote.object_keys import OFFSET_DIGITS, Keys, SegmentName, SegmentObject
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.remote.stores.factory import Bucket
 
@@ -212,3 +214,33 @@ def list_intact(
         key.part: infos for key, infos in group_by_partition(bucket.keys, islice(listed, _MAX_SHARED_KEYS)).items()
     }
     return {part: found.get(part, []) for part in rows if not find_faults(rows[part], found.get(part, ()))}
+
+
+def has_offsets_of(entries: Sequence[HeadEntry], page: Page) -> bool:
+    """Return whether *entries* have each offset of *page* once, and no other."""
+    is_contiguous = all(first.next_base == second.base for first, second in pairwise(entries))
+    return bool(entries) and is_contiguous and (entries[0].base, entries[-1].next_base) == page.span
+
+
+def load_intact_rows(
+    bucket: Bucket, partition: CatalogPartition, entries: Sequence[HeadEntry]
+) -> list[CatalogSegment] | None:
+    """List the objects of consecutive *entries* of a head, and return their rows. Blocking.
+
+    Return None if a segment that has not expired is faulty. Otherwise no unlisted segment is needed at these offsets.
+    """
+    store, keys, part = bucket.store, bucket.keys, partition.part
+    folder = keys.partition_folder(partition.topic, part.topic_id, part.partition)
+    objects = list_bases(store, folder, entries[0].base, entries[-1].next_base, len(entries))
+    listed, rows = {found.name: found for found in group_segments(keys, objects)}, []
+    for entry in entries:
+        name = SegmentName(partition.topic, part.topic_id, part.partition, entry.base, entry.segment_id)
+        if not entry.size_bytes:
+            rows.append(row_from_head(keys, name, entry))
+            continue
+        row = load_row(store, keys, listed[name], {entry.segment_id: entry}) if name in listed else None
+        if row is not None and row.remote.next_base == entry.next_base:
+            rows.append(row)
+        elif entry.next_base > (partition.log_start or 0):
+            return None
+    return rows

@@ -4,24 +4,22 @@ A client's read loads only a window of a page (catalog/segment_queries.py). If t
 the whole page is loaded, which finds out what is lost.
 """
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 from tierd.base.errors import CorruptFile
 from tierd.base.futures import consume_exception, shield
 from tierd.base.ids import PartitionId
 from tierd.reader.catalog.catalog import Catalog
-from tierd.reader.catalog.schema import CatalogPartition, CatalogSegment
-from tierd.reader.catalog.segment_loader import group_segments, load_row, row_from_head
+from tierd.reader.catalog.schema import CatalogPartition
 from tierd.reader.catalog.segment_queries import MAX_OFFSET
 from tierd.reader.catalog.unloaded_pages import NotLoaded, ScanNeeded, read_with_pages
-from tierd.reader.listing.folders import list_bases
+from tierd.reader.listing.folders import has_offsets_of, load_intact_rows
 from tierd.remote.format.head_pages import HeadEntry, Page
-from tierd.remote.object_keys import SegmentName
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
 
@@ -58,8 +56,6 @@ class PageLoader:
     """Runs queries of the catalog, and loads the pages that they need. The methods raise the bucket's errors."""
 
     def __init__(self, catalog: Catalog, bucket: Bucket, source: PageSource) -> None:
-        import asyncio
-
         self._catalog = catalog
         self._bucket = bucket
         self._source = source
@@ -98,8 +94,6 @@ class PageLoader:
         try:
             await self._load_once(key, partial(self._load_window, needed, is_lookup))
         except ScanNeeded:
-            import asyncio
-
             for _ in range(_SCAN_POLLS):
                 if needed.page not in self._catalog.pages.snapshot(needed.part).pages:
                     return
@@ -108,8 +102,6 @@ class PageLoader:
 
     async def query[T](self, query: Callable[[], T]) -> T:
         """Like `read`, for the event loop. *query* runs in a thread."""
-        import asyncio
-
         return await self.retry(partial(asyncio.to_thread, query))
 
     async def load(self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET) -> None:
@@ -119,8 +111,6 @@ class PageLoader:
 
     async def load_next_in_background(self, part: PartitionId) -> bool:
         """Load one page, or return False if none is left. Loads that a caller waits for get the interpreter first."""
-        import asyncio
-
         while self._awaited:
             await asyncio.wait(self._awaited)
         if (page := self._catalog.pages.find_unloaded(part)) is not None:
@@ -132,8 +122,6 @@ class PageLoader:
 
     async def _load_once(self, key: _LoadKey, load: Callable[[], None]) -> None:
         """Share a load among its callers, and complete it if they are cancelled, because a client will ask again."""
-        import asyncio
-
         if (task := self._loading.get(key)) is None:
             task = self._loading[key] = asyncio.create_task(self._run_load(load, key.priority))
             task.add_done_callback(lambda _: self._loading.pop(key))
@@ -172,37 +160,7 @@ class PageLoader:
 
     async def close(self) -> None:
         """Wait for the loads in progress. Close the store first, and the catalog afterwards."""
-        import asyncio
-
         await asyncio.gather(*self._loading.values(), return_exceptions=True)
 
 
 # --- Builds the catalog rows of a head's entries where the bucket agrees with the head, so that no rule is needed.
-def has_offsets_of(entries: Sequence[HeadEntry], page: Page) -> bool:
-    """Return whether *entries* have each offset of *page* once, and no other."""
-    is_contiguous = all(first.next_base == second.base for first, second in pairwise(entries))
-    return bool(entries) and is_contiguous and (entries[0].base, entries[-1].next_base) == page.span
-
-
-def load_intact_rows(
-    bucket: Bucket, partition: CatalogPartition, entries: Sequence[HeadEntry]
-) -> list[CatalogSegment] | None:
-    """List the objects of consecutive *entries* of a head, and return their rows. Blocking.
-
-    Return None if a segment that has not expired is faulty. Otherwise no unlisted segment is needed at these offsets.
-    """
-    store, keys, part = bucket.store, bucket.keys, partition.part
-    folder = keys.partition_folder(partition.topic, part.topic_id, part.partition)
-    objects = list_bases(store, folder, entries[0].base, entries[-1].next_base, len(entries))
-    listed, rows = {found.name: found for found in group_segments(keys, objects)}, []
-    for entry in entries:
-        name = SegmentName(partition.topic, part.topic_id, part.partition, entry.base, entry.segment_id)
-        if not entry.size_bytes:
-            rows.append(row_from_head(keys, name, entry))
-            continue
-        row = load_row(store, keys, listed[name], {entry.segment_id: entry}) if name in listed else None
-        if row is not None and row.remote.next_base == entry.next_base:
-            rows.append(row)
-        elif entry.next_base > (partition.log_start or 0):
-            return None
-    return rows

@@ -19,8 +19,8 @@ from tierd.remote.crc import crc32c
 from tierd.remote.format.key_erasures import EndState
 from tierd.remote.format.node_reports import put_node
 from tierd.remote.format.rewrites import is_thinned
-from tierd.tiering.erase.key_records import MAX_AGE_MS as RECORD_AGE_MS
 from tierd.tiering.erase.plan import EraseTarget
+from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 from tierd.watch.commands.key_erasure_command import KeyErasureCommand, describe_results
 from tierd.watch.commands.key_erasure_worker import KeyErasureWorker
 
@@ -52,7 +52,7 @@ async def work(watched, worker=None):
     """Let the node see the record and run its passes. Return the details of what remains."""
     worker = worker or create_worker(watched)
     for _ in range(2):
-        watched.clock.advance(watched.tierer.context.options.remote.refresh_interval_ms + RECORD_AGE_MS)
+        watched.clock.advance(watched.tierer.context.options.remote.refresh_interval_ms + ERASURE_CHECK_INTERVAL_MS)
         await worker.run_once()
     return [item.detail for item in describe_results(read_record(watched)).remainders]
 

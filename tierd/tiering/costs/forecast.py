@@ -29,6 +29,7 @@ from tierd.tiering.costs.report import (
 from tierd.tiering.costs.rewrite_load import RewriteLoad
 from tierd.tiering.interface.options import (
     COMMIT_WITHIN_MS,
+    ERASURE_CHECK_INTERVAL_MS,
     MAX_PROBED_TOPICS,
     OWNER_CHECK_INTERVAL_MS,
     TOPIC_CHECK_INTERVAL_MS,
@@ -512,8 +513,8 @@ _LISTS_PER_POLL = 4
 """Group offsets, topic settings, ACLs and topic ids."""
 _LISTS_PER_RECOVERY_READ = 4
 """Node reports, topic files, topic settings and group offsets."""
-_LISTS_PER_SCAN = 5
-"""Claims, topic files, topic ids, notices and erasures."""
+_LISTS_PER_SCAN = 4
+"""Claims, topic files, topic ids and notices."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -607,11 +608,18 @@ class RequestModel:
         nodes, uploads = self.watch_nodes or 1, sum(activity.uploads for activity in activities)
         expiries = sum(activity.expiries for activity in activities) * bursts / max(1, uploads)
         delete_rounds = nodes * _count_busy_intervals(expiries / nodes, self.retention_check_ms)
-        return _round_counts(
-            PutObject=nodes * self._count_report_writes(bursts / nodes),
-            DeleteObjects=2 * delete_rounds,
-            ListObjectsV2=0 if self.watch_nodes else self._count_ownership_checks(uploads, bursts, delete_rounds),
-        )
+        if self.watch_nodes:
+            lists = nodes * self._count_erasure_checks(bursts / nodes)
+        else:
+            lists = self._count_ownership_checks(uploads, bursts, delete_rounds)
+        reports = nodes * self._count_report_writes(bursts / nodes)
+        return _round_counts(PutObject=reports, DeleteObjects=2 * delete_rounds, ListObjectsV2=lists)
+
+    def _count_erasure_checks(self, bursts: float) -> float:
+        """Count one node's listings of the erased keys: before its uploads, and else once per refresh interval."""
+        idle_ms = self.remote.refresh_interval_ms
+        before_uploads = _count_busy_intervals(bursts, ERASURE_CHECK_INTERVAL_MS)
+        return before_uploads + MONTH_MS / idle_ms * _idle_share(bursts, idle_ms)
 
     def _count_report_writes(self, bursts: float) -> float:
         """Count one node's reports. With a Kafka cluster, a file of the commit history precedes each."""

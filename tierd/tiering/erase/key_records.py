@@ -23,11 +23,9 @@ from tierd.remote.format.key_erasures import (
 from tierd.remote.object_keys import KeyErasureKey
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.compaction.erased_keys import SALT_BYTES, ErasedKeys, hash_erased_key
+from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 
 log = logging.getLogger(__name__)
-
-MAX_AGE_MS = 10_000
-"""In watch mode, no node begins a request of an upload with an older listing of the records."""
 
 
 def hash_keys(topic: str, keys: Iterable[bytes], earlier: Iterable[KeyErasure]) -> tuple[str, tuple[str, ...]]:
@@ -102,9 +100,9 @@ class SharedKeyErasures:
             return tuple(self._records.values())
 
     def list_for(self, part: PartitionId) -> PartitionErasures:
-        """Return the partition's erasures, including the incomplete ones, as of at most `MAX_AGE_MS` ago."""
+        """Return the partition's erasures, complete or not, as of at most `ERASURE_CHECK_INTERVAL_MS` ago."""
         with self._lock:
-            self._refresh(MAX_AGE_MS)
+            self._refresh(ERASURE_CHECK_INTERVAL_MS)
             return self._by_part.get(part, ())
 
     def find_keys(self, part: PartitionId, offset: int) -> ErasedKeys | None:

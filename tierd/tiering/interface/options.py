@@ -129,6 +129,8 @@ def watch_options(watch: Watch) -> WatchOptions:
 
 
 # --- The options of the process, and its startup messages.
+ERASURE_CHECK_INTERVAL_MS = 10_000
+"""In watch mode, no node begins a request of an upload with an older listing of the key erasures."""
 OWNER_CHECK_INTERVAL_MS = 10_000
 TOPIC_CHECK_INTERVAL_MS = 30_000
 """How often a writer checks that the objects of its topics exist."""

@@ -16,9 +16,10 @@ from tierd.remote.format.head_pages import segment_tag
 from tierd.remote.format.heads import ALL_OFFSETS, load_head
 from tierd.remote.format.key_erasures import EndProgress, EndState, ErasureEnd, KeyErasure
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.erase.key_records import MAX_AGE_MS, hash_keys
+from tierd.tiering.erase.key_records import hash_keys
 from tierd.tiering.erase.partition_keys import search_index
 from tierd.tiering.erase.plan import ErasePlan, EraseTarget, KeyEraseResult, Remainder, RemainderKind, TopicLiveness
+from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.commands.key_erasure_worker import HEARTBEAT_MS, KeyErasureWorker
 
@@ -96,7 +97,7 @@ class KeyErasureCommand:
     async def wait(self, erasure: KeyErasure) -> KeyErasure:
         """Return the record once every partition has a result, or no node has shown any work for too long."""
         context, records = self.worker.tierer.context, self.worker.tierer.key_erasures
-        patience_ms = context.options.remote.refresh_interval_ms + MAX_AGE_MS + 3 * HEARTBEAT_MS
+        patience_ms = context.options.remote.refresh_interval_ms + ERASURE_CHECK_INTERVAL_MS + 3 * HEARTBEAT_MS
         changed_ms = context.clock.monotonic_ms()
         while context.clock.monotonic_ms() - changed_ms < patience_ms:
             await asyncio.sleep(_POLL_S)

@@ -25,11 +25,12 @@ from tierd.remote.format.heads import ALL_OFFSETS, read_head
 from tierd.remote.format.key_erasures import EndProgress, EndState, ErasureEnd, ErasureProblem, KeyErasure
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import Suffix
-from tierd.tiering.erase.key_records import MAX_AGE_MS, select_keys
+from tierd.tiering.erase.key_records import select_keys
 from tierd.tiering.erase.leaderless_keys import check_leaderless
 from tierd.tiering.erase.partition_keys import PartitionErasure, PartitionKeyEraser
 from tierd.tiering.erase.plan import EraseTarget
 from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
+from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 from tierd.tiering.retention.remote_deleter import delete_segments
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.watch_tierer import WatchTierer
@@ -106,11 +107,11 @@ class KeyErasureWorker:
         is_leader, now_ms = context.ownership.owns(end.part), context.clock.monotonic_ms()
         if state is EndState.SETTLED or end.part in work.unsaved or not (is_leader or erasure.node == context.node):
             return False
-        due_ms = self._find_settled_ms(work) if state is EndState.ERASED else work.seen_ms + MAX_AGE_MS
+        due_ms = self._find_settled_ms(work) if state is EndState.ERASED else work.seen_ms + ERASURE_CHECK_INTERVAL_MS
         return now_ms >= max(due_ms, work.retries.get((end.part, is_leader), (0, 0))[1])
 
     def _find_settled_ms(self, work: _Work) -> int:
-        return work.seen_ms + MAX_AGE_MS + self.tierer.context.options.settle_ms
+        return work.seen_ms + ERASURE_CHECK_INTERVAL_MS + self.tierer.context.options.settle_ms
 
     async def _run_passes(self, erasure: KeyErasure, ends: Iterable[ErasureEnd], work: _Work) -> None:
         async def run() -> None:

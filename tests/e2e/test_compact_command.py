@@ -35,7 +35,9 @@ def test_command_compacts_both_tiers_and_merges(tmp_path, minio_bucket):
             write_rounds(daemon, topic, 5)
         events = read_to_end(daemon.address, "events")
 
-        assert "events-0: would compact or merge 5 segments" in daemon.run_command("compact", "--dry-run").stdout
+        assert "events-0: would read 5 segments" in daemon.run_command("compact", "--dry-run").stdout
+        planned = json.loads(daemon.run_command("compact", "events", "--dry-run", "--json").stdout)["partitions"]
+        assert [(row["segments_before"], row["segments_after"]) for row in planned] == [(5, None)]
         rows = {row["topic"]: row for row in json.loads(daemon.run_command("compact", "--json").stdout)["partitions"]}
         assert (rows["events"]["segments_before"], rows["events"]["removed_records"]) == (5, 0)
         assert "nothing to compact" in daemon.run_command("compact").stdout

@@ -48,6 +48,12 @@ async def record(watched):
     await command.record(TARGET, plan, [KEY])
 
 
+async def predict(watched, key=KEY):
+    plan = await create_eraser(watched).plan(TARGET, None)
+    result = await KeyErasureCommand(create_worker(watched)).run(TARGET, plan, [key], dry=True)
+    return [item.detail for item in result.remainders if item.failed]
+
+
 async def work(watched, worker=None):
     """Let the node see the record and run its passes. Return the details of what remains."""
     worker = worker or create_worker(watched)
@@ -265,7 +271,8 @@ async def test_segment_that_is_displaced_before_its_rewrite_is_reported(watched)
     watched.replica.append(key=b"other")
     await watched.commit(MAX_AGE_MS)
     (detail,) = await work(watched)
-    assert "no leader can rewrite; erase them with `tierd erase orders.displaced-" in detail
+    assert "no leader can rewrite; `tierd erase orders.displaced-" in detail
+    assert await predict(watched) == [detail]
     assert ["displaced" in key for key in search(watched)] == [True]
 
 
@@ -280,6 +287,8 @@ async def test_deleted_topic_with_the_key_is_reported(watched):
     await KeyErasureCommand(create_worker(watched)).record(TARGET, await eraser.plan(TARGET, None), [KEY])
     (detail,) = await work(watched)
     assert detail.startswith("the keys are in 1 segment that no leader can rewrite")
+    assert detail.endswith("erases ALL records of that topic")
+    assert (await predict(watched), await predict(watched, b"absent")) == ([detail], [])
 
 
 @with_watched_replica()

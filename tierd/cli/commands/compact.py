@@ -42,7 +42,7 @@ def _print_text(result: Mapping[str, Any]) -> None:
         name = f"{row['topic']}-{row['partition']}"
         before = f"{counted(row['segments_before'], 'segment')}, {size(row['bytes_before'])}"
         if row["segments_before"] and result["dry_run"]:
-            click.echo(f"{name}: would compact or merge {before}")
+            click.echo(f"{name}: would read {before}, to compact or merge")
         elif row["segments_before"]:
             after = f"{counted(row['segments_after'], 'segment')}, {size(row['bytes_after'])}"
             click.echo(f"{name}: replaced {before}, by {after}; removed {counted(row['removed_records'], 'record')}")

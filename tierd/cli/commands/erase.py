@@ -177,7 +177,7 @@ def _describe_offsets(result: Mapping[str, Any]) -> Iterator[str]:
 def _describe_keys(result: Mapping[str, Any]) -> Iterator[str]:
     rows, keys = result["partitions"], counted(result["keys"], "key")
     if result["dry_run"]:
-        yield f"would be erased: the records of {keys} in {counted(len(rows), 'partition')}"
+        yield f"would search {counted(len(rows), 'partition')} for {keys}, and erase the records that it finds"
         return
     has_several_ids = len({row["topic_id"] for row in rows}) > 1
     for row in (row for row in rows if row["bucket_records"] or row["local_records"]):
@@ -186,6 +186,8 @@ def _describe_keys(result: Mapping[str, Any]) -> Iterator[str]:
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_records", "local_records")}
     if result["complete"] and not totals["bucket_records"] + totals["local_records"]:
         yield f"no record was found for {keys}; unless that was erased before, check the spelling with `tierd cat`"
+        if any(row["kind"] == RemainderKind.PIN for row in result["remaining"]):
+            yield "only the archive was searched; records that are not archived yet will be left out of their uploads"
     else:
         yield f"{'erased' if result['complete'] else 'NOT completely erased'} {keys}: {_format_records(totals)}"
 

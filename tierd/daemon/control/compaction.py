@@ -29,8 +29,10 @@ async def compact(context: CommandContext, request: Request, progress: Progress)
     outcome, detail = result.outcome, result.detail
     if local_errors and not detail:
         outcome, detail = CommandOutcome.FAILED, local_errors[0]
+    unknown = dict.fromkeys(("segments_after", "bytes_after", "removed_records") if dry_run else ())
     rows = [
-        {"topic": row.name.topic, "partition": row.name.partition, **asdict(row.totals), **describe_unrewritten(row)}
+        {"topic": row.name.topic, "partition": row.name.partition, **asdict(row.totals), **unknown}
+        | describe_unrewritten(row)
         for row in result.partitions
     ]
     return Response(

@@ -19,7 +19,7 @@ from tierd.tiering.erase.topic_objects import TopicObjects
 
 
 def check_leaderless(
-    bucket: Bucket, topic: str, part: PartitionId, keys: ErasedKeys, known: dict[Uuid, bool]
+    bucket: Bucket, topic: str, part: PartitionId, keys: ErasedKeys, known: dict[Uuid, bool], *, dry: bool = False
 ) -> list[Remainder]:
     """Delete the old versions of deleted segments, and describe the segments that have or may have the *keys*.
 
@@ -36,10 +36,11 @@ def check_leaderless(
     needed = {segment.segment_id for segment in segments} | {listed.names[key].segment_id for key in listed.current}
     found = {name.segment_id for name in listed.names.values()}
     deleted = {listed.names[key].segment_id for key in listed.versions} - needed
-    remainders = objects.erase_segments(part, 0, deleted, ()) if deleted else []
+    remainders = objects.erase_segments(part, 0, deleted, ()) if deleted and not dry else []
     if suspects := [segment_id for segment_id in found - deleted if known.get(segment_id, True)]:
         command = format_topic_command("erase", str(EraseTarget(topic, part.topic_id)))
         verb = "the keys are" if all(segment_id in known for segment_id in suspects) else "the keys may be"
-        detail = f"{verb} in {counted(len(suspects), 'segment')} that no leader can rewrite; erase them with {command}"
+        where = f"{counted(len(suspects), 'segment')} that no leader can rewrite"
+        detail = f"{verb} in {where}; {command} erases ALL records of that topic"
         remainders.append(Remainder.not_rewritten(topic, part, detail))
     return [*objects.remainders, *remainders]

@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -16,9 +17,12 @@ from tierd.remote.format.head_pages import segment_tag
 from tierd.remote.format.heads import ALL_OFFSETS, load_head
 from tierd.remote.format.key_erasures import EndProgress, EndState, ErasureEnd, KeyErasure
 from tierd.remote.transfer.priority import Priority
+from tierd.storage.compaction.erased_keys import SALT_BYTES, ErasedKeys, hash_erased_key
 from tierd.tiering.erase.key_records import hash_keys
+from tierd.tiering.erase.leaderless_keys import check_leaderless
 from tierd.tiering.erase.partition_keys import search_index
 from tierd.tiering.erase.plan import ErasePlan, EraseTarget, KeyEraseResult, Remainder, RemainderKind, TopicLiveness
+from tierd.tiering.erase.topic_objects import find_displaced_topics
 from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.commands.key_erasure_worker import HEARTBEAT_MS, KeyErasureWorker
@@ -35,8 +39,25 @@ class KeyErasureCommand:
     async def run(self, target: EraseTarget, plan: ErasePlan, keys: Sequence[bytes], *, dry: bool) -> KeyEraseResult:
         """Raises TierdError unless the erasure is recorded, or this is a *dry* run."""
         await self.require_supported()
-        result = KeyEraseResult() if dry else describe_results(await self.wait(await self.record(target, plan, keys)))
+        if dry:
+            predict = partial(self._predict, target, plan, keys)
+            result = await self.worker.tierer.context.blocking(predict, Priority.BULK)
+        else:
+            result = describe_results(await self.wait(await self.record(target, plan, keys)))
         return replace(result, remainders=(*result.remainders, *_describe_kafka_files(plan)))
+
+    def _predict(self, target: EraseTarget, plan: ErasePlan, keys: Sequence[bytes]) -> KeyEraseResult:
+        """Search the deleted and the displaced topics, in which the *keys* would remain. Blocking."""
+        bucket, salt = self.worker.tierer.context.bucket, os.urandom(SALT_BYTES)
+        hashed = ErasedKeys.of([(salt, (hash_erased_key(key, salt) for key in keys), ALL_OFFSETS)])
+        deleted = (item.part for item in plan.partitions if plan.topics[item.topic_id] is not TopicLiveness.LIVE)
+        leaderless = [(target.topic, part) for part in deleted]
+        for displaced in find_displaced_topics(bucket, EraseTarget(target.topic)):
+            assert displaced.topic_id is not None
+            numbers = sorted({item.partition for item in plan.partitions})
+            leaderless += ((displaced.topic, PartitionId(displaced.topic_id, number)) for number in numbers)
+        found = (check_leaderless(bucket, topic, part, hashed, {}, dry=True) for topic, part in leaderless)
+        return KeyEraseResult(remainders=tuple(chain.from_iterable(found)))
 
     async def require_supported(self) -> None:
         context = self.worker.tierer.context

@@ -200,6 +200,21 @@ def test_cut_allows_for_records_written_while_the_end_offsets_were_queried(tmp_p
     assert (plan.log_end, cut.end_ms) == (end, end_ms)
 
 
+@pytest.mark.parametrize(("appended_ms", "end"), [(3_000, 4), (9_000, 2)], ids=["stale", "before the election"])
+def test_high_watermark_of_a_replaced_leader_does_not_end_the_log(tmp_path, appended_ms, end):
+    part = PartitionBuilder("t", append_ms={2: 1_000, 4: appended_ms})
+    for timestamp_ms in (500, 1_000):
+        part.data(timestamp_ms)
+    part.elect(2)
+    for timestamp_ms in (2_000, 3_000):
+        part.data(timestamp_ms)
+    bucket = bucket_of([(part, [(0, 2), (2, 4)])])
+    history = EndOffsetHistory([ClusterEnds(6_000, 6_010, {part.topic_id: [2]})])
+    whole = RestoreHarness(bucket, tmp_path).plan().partitions
+    (plan,), _ = ConsistentCutFinder(bucket, time_at(5_000), history=history).run(whole)
+    assert plan.log_end == end
+
+
 def test_commit_whose_other_marker_was_not_archived_is_removed(tmp_path: Path) -> None:
     """The first log goes on with a later transaction of the same epoch, after the time of the cut."""
     one, two, producer = PartitionBuilder("one"), PartitionBuilder("two"), (7, 0)

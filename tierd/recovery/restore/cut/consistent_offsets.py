@@ -18,6 +18,7 @@ show when the broker appended them. The finder proceeds in four phases.
    | Neither                                                         | by the producers' timestamps, but between the   |
    |                                                                 | high watermarks before and after the time       |
 
+   A snapshot with the high watermark of a leader that was already replaced is ignored, if the archive shows that.
    A snapshot from before the last `tierd copy --wait` is not recent, because the command has promised later records.
    The partitions that depend on the last row are reported as `by_timestamps`. They are also `unreliable`, and the cut
    is not guaranteed, if their high watermark before the time is unknown or if a timestamp is impossible.
@@ -104,6 +105,8 @@ class ConsistentCutFinder:
 
         Raises CutPointUnreadable, KeyMissing, NewerFormat, RemoteUnavailable.
         """
+        plans = list(plans)
+        self.history = EndOffsetHistory(ends for ends in self.history if not any(_is_stale(ends, at) for at in plans))
         with use_priority(Priority.BULK), stoppable_group(self.bucket) as (self.bucket, group):
             self._scanner = LogScanner(self.bucket, self.until_ms, self.report)
             logs = [ScannedLog(plan, self.until_ms, self._find_window(plan, self.until_ms)) for plan in plans]
@@ -242,7 +245,7 @@ class ConsistentCutFinder:
             since_ms = time_ms - MAX_DELAY_MS  # these ends are wrong
         else:
             since_ms = self._find_earliest_end_ms(time_ms, commit_cuts)
-        found = self._cut_at_snapshot(logs, since_ms) if by_timestamps else None
+        found = self._cut_at_snapshot(logs, since_ms) if by_timestamps or lacks_input else None
         if found is not None:
             return _ChosenEnds(
                 offsets=found.commit_cuts.ends,
@@ -341,6 +344,15 @@ class ConsistentCutFinder:
                 return snapshot.time_ms
             time_ms = snapshot.time_ms - 1
         return time_ms
+
+
+def _is_stale(snapshot: ClusterEnds, plan: PartitionRestorePlan) -> bool:
+    """Return whether the next leader had written a segment before the *snapshot*, as when a broker is isolated."""
+    end = snapshot.of(plan.source)
+    if end is None or (election := next((entry for entry in plan.epochs[1:] if entry.start >= end), None)) is None:
+        return False
+    following = plan.prefixes.after(election.start)
+    return bool(following) and following[0].segment.append_ms < snapshot.requested_ms - MAX_CLOCK_SKEW_MS
 
 
 # --- Finds COMMIT markers whose timestamps contradict the order in which they were written. No I/O.

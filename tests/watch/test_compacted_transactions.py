@@ -490,3 +490,15 @@ def check_random_history(root, seed):
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 100))])
 def test_random_history_returns_exactly_the_committed_records(tmp_path, seed):
     check_random_history(tmp_path, seed)
+
+
+def test_unknown_outcome_is_reported_after_a_merge(tmp_path):
+    async def merge(tierer):
+        (part,) = tierer.context.views
+        assert (await tierer.rewriter.run_now(part, includes_earlier=False)).totals.segments_after == 1
+
+    table = Table(tmp_path, retention_ms=0)
+    table.archive_around_cleaning(3, is_superseded=True)
+    before = table.failures()
+    table.archive(then=merge)
+    assert table.failures() == before != []

@@ -25,6 +25,7 @@ from tierd.reader.verify.findings import Finding, FindingKind, LossEvidence, Ver
 from tierd.reader.verify.partition_check import PartitionCheck
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.format.heads import LossState
+from tierd.remote.format.rewrites import is_rewritten
 from tierd.remote.stores.factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 
@@ -134,9 +135,12 @@ class TransactionCheck:
         return findings
 
     def _may_hide_transactions(self, segment: RemoteSegment) -> bool:
-        """After a loss, a transaction may lack its first records. It is then hidden even if it has a marker."""
+        """Return whether a transaction may be hidden although it is not open at the segment's end.
+
+        After a loss, it may lack its first records. In a merged segment, it may have been open at the end of a source.
+        """
         follows_loss = any(start < segment.next_base for start, _ in self.partition.losses.recorded)
-        return follows_loss and segment.layout.transaction is not None
+        return segment.layout.transaction is not None and (follows_loss or is_rewritten(segment.segment_id))
 
     def _find_loss_of_marker(self, decision: Decision, last_offset: int) -> int | None:
         """Return the start of the recorded loss that explains why a transaction has no marker."""

@@ -53,6 +53,7 @@ class Replay:
         self._flags += rng.choice([[], [], ["-X", "batch.size=150"]])
         self._reader = " ".join(map(str, ["replay", *self._names[:1], *self._selection.words, *self._flags]))
         self._next_steps = []
+        self._earlier_topics = []
         self._outputs = defaultdict(self._create_output)
 
     def _select(self, topic, selection):
@@ -145,6 +146,7 @@ class Replay:
         later = archive.topics if "--all" in self._names else [archive.find(self._topics[0].id)]
         if {(topic.name, topic.id) for topic in self._topics} <= {(one.name, one.id) for one in later if one}:
             self._archive = archive
+            self._earlier_topics += self._topics
             self._topics = later
 
     def _prepare(self, *flags):
@@ -188,8 +190,21 @@ class Replay:
             if self._is_consistent and (process.exit_code == EXIT_REFUSED or self._is_damaged()):
                 kernel.count("replay --consistent: refused")
                 return
+            if "cannot prove" in process.err and self._lacks_earlier_records():
+                kernel.count("replay: refused, because the archive has lost its tail")
+                return
             kernel.sleep(10)
         raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")
+
+    def _lacks_earlier_records(self):
+        """Whether the archive has lost a record that an earlier run may have written after its last checkpoint."""
+        current = {topic.id: topic.read().records for topic in self._topics}
+        return any(
+            record not in current[topic.id][partition]
+            for topic in self._earlier_topics
+            for partition, records in topic.read().records.items()
+            for record in records
+        )
 
     def _is_damaged(self):
         return self._archive.ledger.damaged_objects or any(topic.read().report.missing for topic in self._topics)

@@ -284,7 +284,7 @@ class Tail:
         for offset, time_ms, key, value in zip(offsets, records.timestamps, records.keys, records.values, strict=False):
             if self._next_index < len(self._offsets) and self._offsets[self._next_index] == offset:
                 if not self._is_equal(self._next_index, time_ms, key, value):
-                    causes = "another producer may have written it, or tierd has compacted or erased it since"
+                    causes = "another producer may have written it, or it was compacted, erased or lost since"
                     raise self._explain(f"is not the next archived record; {causes}")
                 self._next_index += 1
             elif self._last_offsets.get(hash(key), -1) < offset:

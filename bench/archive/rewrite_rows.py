@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator
+from itertools import batched
 
 from bench import raw_client
 from bench.archive import baseline, topics
@@ -51,7 +52,8 @@ def measure_quiet_year(testbed: Testbed) -> Iterator[Figure]:
 
     with testbed.serve(_PREFIX) as daemon:
         daemon_ops.create(daemon, TOPIC, segment_ms=str(HOUR_MS // 2))
-        traffic.produce_confluent(daemon.address, TOPIC, sent, **{"batch.num.messages": 1})
+        for part in batched(sent, 500, strict=False):  # each record rolls a segment, and a flush has a timeout
+            traffic.produce_confluent(daemon.address, TOPIC, part, **{"batch.num.messages": 1})
         for command in (("copy", "--roll", "--wait"), ("evict",)):
             testbed.run_command(Measurement(), *command, *daemon.location_args)
         before_s = read_all()

@@ -228,7 +228,7 @@ def test_topics_show_the_cleanup_policy_of_the_source(tmp_path, start, capsys):
     assert run("list")[1][:3] == ["table", "1", "unknown"]
 
 
-def test_promotion_keeps_the_archived_history_until_its_topic_is_named(start, source, mirror, capsys):
+def test_promotion_keeps_the_archived_history_until_its_topic_is_named(tmp_path, start, source, mirror, capsys):
     def compact(daemon, *topic):
         daemon_ops.copy(daemon, roll=True)
         rows = json.loads(tierd(capsys, "compact", *topic, "--json", *daemon.location_args).out)["partitions"]
@@ -249,4 +249,8 @@ def test_promotion_keeps_the_archived_history_until_its_topic_is_named(start, so
     promoted = start(mirror.promoted())
     update(promoted)
     assert compact(promoted) == ([(0, 3, "history")], [0, 1, 2, 5])
+    promoted.stop()
+    (cut_record,) = (tmp_path / "bucket" / "tierd").glob("cut*")
+    cut_record.write_bytes(b"corrupt")
+    assert compact(start(promoted)) == ([(0, 3, "history")], [0, 1, 2, 5])
     assert compact(promoted, "table") == ([], [5])

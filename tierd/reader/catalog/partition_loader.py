@@ -233,6 +233,7 @@ class PartitionLoader:
             log_start=row.log_start or 0,
             gaps=tuple(Gap(start=start, stop=stop, reason="") for start, stop in self.catalog.gaps.spans(part)),
             erased_to=self.catalog.erased.of(part),
+            rewrites=row.rewrites,
             pages=(page,),
         )
 

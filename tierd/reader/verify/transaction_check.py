@@ -66,9 +66,15 @@ def find_uncommitted(
     return {records: faulty[producer_id] for producer_id, records in affected.items() if producer_id in faulty}
 
 
-def _list_hidden(bucket: Bucket, segment: RemoteSegment) -> list[OpenTransaction]:
+def _list_hidden(
+    bucket: Bucket, segment: RemoteSegment, known: Iterable[OpenTransaction]
+) -> dict[OpenTransaction, Decision | None]:
+    """Return the transactions whose index entry says that the outcome is unknown, except for the *known* ones."""
+    ends = {(item.producer_id, item.last_offset) for item in known}
     unknown = (entry for entry in read_aborted(bucket, segment) if outcome_of(entry) is TransactionOutcome.UNKNOWN)
-    return [OpenTransaction(entry.producer_id, entry.first_offset, entry.marker_offset) for entry in unknown]
+    hidden = (OpenTransaction(entry.producer_id, entry.first_offset, entry.marker_offset) for entry in unknown)
+    decision = Decision(TransactionOutcome.UNKNOWN, is_indexed=True)
+    return {item: decision for item in hidden if (item.producer_id, item.last_offset) not in ends}
 
 
 def _is_faulty(decision: Decision) -> bool:
@@ -97,7 +103,7 @@ class TransactionCheck:
         return cost.plus(Cost(1, 0)) if self._may_hide_transactions(segment) else cost
 
     def run(self, bucket: Bucket, segment: RemoteSegment) -> list[Finding]:
-        """Makes requests only if the segments may disagree, or offsets are missing. Raises RemoteUnavailable."""
+        """Makes requests only if an outcome can be wrong or unknown. Raises RemoteUnavailable."""
         covering, end = self.partition.authoritative.find_covering, segment.next_base
         while (later := covering(end)) is not None and not later.size_bytes:
             end = later.next_base
@@ -107,11 +113,7 @@ class TransactionCheck:
             if self.may_disagree or precedes_gap:
                 found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
             if self._may_hide_transactions(segment):
-                ends = {(item.producer_id, item.last_offset) for item in found}
-                hidden = (
-                    item for item in _list_hidden(bucket, segment) if (item.producer_id, item.last_offset) not in ends
-                )
-                found |= dict.fromkeys(hidden, Decision(TransactionOutcome.UNKNOWN, is_indexed=True))
+                found = _list_hidden(bucket, segment, found) | found
         except CorruptFile, KeyMissing, NotFound, RequestRefused:
             return []  # the check of that segment reports it
         findings = []

@@ -43,13 +43,13 @@ from tierd.reader.wal.plan import check_for_late_commits
 from tierd.reader.wal.tail import WalTail, read_wal_tail
 from tierd.remote.errors import WrongBucket
 from tierd.remote.format.claims import (
+    CUT_RECORD,
     Archive,
     OwnerClaim,
     check_archive,
     create_archive,
     is_foreign,
     read_archive,
-    read_cut_record,
 )
 from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.heads import Head, StoredHead, read_head
@@ -264,7 +264,10 @@ class BucketReconciler:
         def protect(end: int, state: RewriteState) -> RewriteState:
             return state if state.cleaned_to else replace(state, earlier_end=max(state.earlier_end, end))
 
-        cut = read_cut_record(self.bucket.store, self.bucket.keys)
+        def warn(raw: bytes, why: str) -> None:
+            log.warning("the cut record is corrupt, so only the heads protect the history before it: %s", why)
+
+        cut, _ = CUT_RECORD.now(self.bucket.store, self.bucket.keys.cut_record, warn)
         for topic in () if cut is None else cut.topics:
             for number, end in topic.first_append.items():
                 self.catalog.update_rewrites(

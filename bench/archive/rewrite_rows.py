@@ -52,10 +52,10 @@ def measure_quiet_year(testbed: Testbed) -> Iterator[Figure]:
 
     with testbed.serve(_PREFIX) as daemon:
         daemon_ops.create(daemon, TOPIC, segment_ms=str(HOUR_MS // 2))
-        for part in batched(sent, 500, strict=False):  # each record rolls a segment, and a flush has a timeout
-            traffic.produce_confluent(daemon.address, TOPIC, part, **{"batch.num.messages": 1})
-        for command in (("copy", "--roll", "--wait"), ("evict",)):
-            testbed.run_command(Measurement(), *command, *daemon.location_args)
+        for days in batched(sent, 5 * 24, strict=True):
+            traffic.produce_confluent(daemon.address, TOPIC, days, **{"batch.num.messages": 1})
+            daemon_ops.copy(daemon, roll=True)
+        daemon_ops.evict(daemon)
         before_s = read_all()
         output = testbed.run_command(Measurement(), "compact", "--json", *daemon.location_args)
         (result,) = json.loads(output)["partitions"]

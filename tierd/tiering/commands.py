@@ -44,8 +44,11 @@ _BLOCKING_REASONS = frozenset(
 
 
 def _is_stuck(row: UnfinishedPartition, backlog: CopyBacklog) -> bool:
-    """A segment that a producer has filled during the command may wait for a cut as usual."""
-    if row.waiting.reason is WaitReason.WAL:
+    """A segment that a producer has filled during the command may wait for a cut as usual.
+
+    A loss that holds no upload back is judged at the end of the command, because it may expire until then.
+    """
+    if row.waiting.reason in (WaitReason.WAL, WaitReason.LOST):
         return backlog.is_awaited(row.part)
     return row.waiting.reason in _BLOCKING_REASONS
 

@@ -15,6 +15,7 @@ from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CopyState
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
+from tierd.tiering.commands import CopyCommand
 from tierd.tiering.interface.command_results import CommandOutcome
 
 
@@ -127,6 +128,26 @@ def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
         harness.local.set(view.id, log_start=lost.next_base)
         await harness.tierer.retention.tick()
         assert harness.local.remotes[view.id].lost == ()
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_copy_names_no_loss_that_has_expired_meanwhile(tmp_path, monkeypatch):
+    async def work(harness):
+        view, lost = await _copied(harness)
+        await harness.tierer.evict_command.evict(no_report)
+        harness.store.delete([lost.log_key])
+        await harness.tierer.retention.tick()
+        publish = CopyCommand.publish
+
+        async def expire_and_publish(self):
+            harness.local.set(view.id, log_start=lost.next_base)
+            await harness.tierer.retention.tick()
+            return await publish(self)
+
+        monkeypatch.setattr(CopyCommand, "publish", expire_and_publish)
+        result = await harness.copy()
+        assert (result.outcome, result.left) == (CommandOutcome.DONE, ())
 
     run_with_tierer(tmp_path, work)
 

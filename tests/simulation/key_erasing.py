@@ -34,6 +34,7 @@ class KeyEraser:
     requested = frozenset()
     """The topics and keys of all commands of the seed."""
     erasure_class = KeyErasure
+    may_crash = True
 
     def __init__(self, scenario):
         self._scenario, self._ledger, self._bucket = scenario, scenario.ledger, scenario.bucket
@@ -67,7 +68,8 @@ class KeyEraser:
             self._crash(node, daemon)
 
     def _crash(self, node, daemon):
-        if node.daemon is daemon and any(erasure.ended_ms is None for erasure in self._ledger.key_erasures):
+        is_erasing = any(erasure.ended_ms is None for erasure in self._ledger.key_erasures)
+        if self.may_crash and node.daemon is daemon and is_erasing:
             kernel.record(node.name, "crashes during an erasure of keys")
             for process in node.processes:
                 process.kill()

@@ -139,7 +139,9 @@ class Scenario(Hosts):
         self.suspend_faults()
         bucket.unreachable.clear()
         self.owner.thaw()
+        self.key_eraser.may_crash = False
         yield
+        self.key_eraser.may_crash = True
         bucket.faults, bucket.before_send = faults
 
     def _await_claim(self):

@@ -144,17 +144,16 @@ class Rewriter:
 
     def compacts(self, view: PartitionView) -> bool:
         """Return whether the partition's archive is compacted. That of a Kafka cluster is a backup by default."""
-        is_wanted = view.settings.tierd_archive_compact if self.is_backup(view) else self._is_compacted(view)
-        return is_wanted and self._context.options.cleaner.enabled
+        options, settings = self._context.options, view.settings
+        if isinstance(view, KafkaLogView) or options.has_source:
+            return options.cleaner.enabled and settings.tierd_archive_compact and self.is_backup(view)
+        return options.cleaner.enabled and settings.compacted
 
     def is_backup(self, view: PartitionView) -> bool:
         """Return whether the partition is the archive of one that a Kafka cluster compacts."""
         if isinstance(view, KafkaLogView):
             return view.kafka_log.is_compacted
         return self._context.options.has_source and view.id.topic_id in self._context.compacted_in_source
-
-    def _is_compacted(self, view: PartitionView) -> bool:
-        return view.settings.compacted and not (isinstance(view, KafkaLogView) or self._context.options.has_source)
 
     async def tick(self) -> None:
         """Compact and merge the partitions that are due."""

@@ -53,7 +53,6 @@ from tierd.remote.format.claims import (
 )
 from tierd.remote.format.documents import NewerFormat
 from tierd.remote.format.heads import Head, StoredHead, read_head
-from tierd.remote.format.rewrites import RewriteState
 from tierd.remote.format.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.format.views import ClaimState
 from tierd.remote.object_keys import HeadKey, TopicFileKey
@@ -261,18 +260,15 @@ class BucketReconciler:
     def _protect_history(self) -> None:
         """Keep own mode from compacting the backup of a Kafka cluster unasked. That ends at the cut."""
 
-        def protect(end: int, state: RewriteState) -> RewriteState:
-            return state if state.cleaned_to else replace(state, earlier_end=max(state.earlier_end, end))
-
         def warn(raw: bytes, why: str) -> None:
-            log.warning("the cut record is corrupt, so only the heads protect the history before it: %s", why)
+            log.warning("ignoring the corrupt record of where the logs ended at the promotion: %s", why)
 
         cut, _ = CUT_RECORD.now(self.bucket.store, self.bucket.keys.cut_record, warn)
         for topic in () if cut is None else cut.topics:
             for number, end in topic.first_append.items():
-                self.catalog.update_rewrites(
-                    PartitionId(topic.topic_id, number), partial(protect, end), is_urgent=False
-                )
+                state = self.catalog.read_rewrites(part := PartitionId(topic.topic_id, number))
+                if not state.cleaned_to and state.earlier_end < end:
+                    self.catalog.update_rewrites(part, partial(replace, earlier_end=end), is_urgent=False)
 
     def _read_metadata(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> _BucketMetadata:
         """Read in parallel what does not depend on the segments, and load the topic files into the catalog."""

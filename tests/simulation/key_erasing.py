@@ -7,6 +7,7 @@
 
 import math
 import re
+from abc import ABC, abstractmethod
 from collections import defaultdict
 
 from simulation import key_erasure_ledger as stored
@@ -27,7 +28,7 @@ def install(rng):
     Clients.keys = b"k0", b"k1", b"k2"
 
 
-class KeyEraser:
+class KeyEraser(ABC):
     """Does nothing by itself unless the seed sets `rng`. A subclass knows the ledger of one kind of scenario."""
 
     rng = None
@@ -77,9 +78,9 @@ class KeyEraser:
     def _list_nodes(self):
         return [node for node in self._scenario.nodes if node.is_ready]
 
+    @abstractmethod
     def _list_served(self, node):
         """Return entries that the daemon or its bucket is known to have."""
-        raise NotImplementedError
 
     def _read_stops(self, rows):
         return {(row["topic"], row["partition"]): row["erased_to"] for row in rows}

@@ -39,8 +39,10 @@ def check_leaderless(
     remainders = objects.erase_segments(part, 0, deleted, ()) if deleted and not dry else []
     if suspects := [segment_id for segment_id in found - deleted if known.get(segment_id, True)]:
         command = format_topic_command("erase", str(EraseTarget(topic, part.topic_id)))
-        verb = "the keys are" if all(segment_id in known for segment_id in suspects) else "the keys may be"
-        where = f"{counted(len(suspects), 'segment')} that no leader can rewrite"
-        detail = f"{verb} in {where}; {command} erases ALL records of that topic"
+        presence = "are" if all(segment_id in known for segment_id in suspects) else "may be"
+        detail = (
+            f"the keys {presence} in {counted(len(suspects), 'segment')} that no leader can rewrite; "
+            f"{command} erases ALL records of that topic"
+        )
         remainders.append(Remainder.not_rewritten(topic, part, detail))
     return [*objects.remainders, *remainders]

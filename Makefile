@@ -19,7 +19,8 @@ BINARIES := $(COMPILED:=.*.so) tierd/native/*.so
 COMPILED_TESTS := tests/storage/format/test_batch_walk.py tests/storage/format/test_records.py \
 	tests/storage/log/test_plain_runs.py tests/storage/fs/test_group_fsync.py tests/reader/wal/test_indexed_runs.py \
 	tests/query/records/test_packed_reads.py tests/query/records/test_shared_key_hashes.py \
-	tests/reader/test_hashes.py tests/query/export/test_line_writer.py tests/storage/format/test_compression.py
+	tests/reader/test_hashes.py tests/query/export/test_line_writer.py tests/storage/format/test_compression.py \
+	tests/storage/compaction/test_offset_map.py
 
 # Packages are installed without bytecode, which is faster. Python then caches the modules that are really imported.
 unexport PYTHONDONTWRITEBYTECODE

@@ -486,7 +486,7 @@ class CleanerSettings(Section):
         Setting(
             "log.cleaner.dedupe.buffer.size",
             Number(MIB, unit=BYTES),
-            "Memory for the keys of one compaction pass (about 200 bytes per key). Keys that do not fit wait for "
+            "Memory for the keys of one compaction pass (48 bytes per key). Keys that do not fit wait for "
             "the next pass.",
         ),
     ] = 128 * MIB

@@ -17,7 +17,6 @@ from tierd.storage.compaction.batch_cleaner import (
     BatchEraser,
     CleaningRules,
     LastBatch,
-    OffsetMap,
     TransactionTracker,
     decompress_payload,
     empty_batch,
@@ -26,6 +25,7 @@ from tierd.storage.compaction.batch_cleaner import (
 from tierd.storage.compaction.cleaner import CleanedSegmentWriter, clean_source, iter_source, map_source
 from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.compaction.job import SourceSegment
+from tierd.storage.compaction.offset_map import OffsetMap
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, segment_file
 from tierd.storage.format.indexes import AbortedEntry

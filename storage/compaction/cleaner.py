@@ -18,7 +18,6 @@ from tierd.storage.compaction.batch_cleaner import (
     BatchCleaner,
     BatchEraser,
     CleaningRules,
-    OffsetMap,
     TransactionTracker,
     decompress_payload,
     extract_keys,
@@ -26,6 +25,7 @@ from tierd.storage.compaction.batch_cleaner import (
 )
 from tierd.storage.compaction.erased_keys import ErasedKeys
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, EraseJob, SourceSegment
+from tierd.storage.compaction.offset_map import OffsetMap
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
@@ -261,11 +261,9 @@ def _map_keys(batch: memoryview, header: BatchHeader, offsets: OffsetMap, where:
         rows = [(row[2], base + row[0]) for row in parse_raw_records(payload, count, where)]
         keyed = [(key, offset) for key, offset in rows if key is not None and offset >= offsets.start]
         return offsets.put_all([key for key, _ in keyed], [offset for _, offset in keyed])
-    if not offsets.put_all(quick.found, range(base, after), quick.longest):
+    if not offsets.put_all(quick.found, range(base, after)):
         return False
-    offsets.dense.add(base, after)
-    if not quick.tombstones:
-        offsets.valued.add(base, after)
+    offsets.note_dense(base, after, has_tombstones=quick.tombstones)
     return True
 
 

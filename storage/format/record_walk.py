@@ -71,8 +71,6 @@ class BatchKeys(NamedTuple):
     """The keys of a batch in record order."""
 
     found: list[bytes]
-    longest: int
-    """An upper bound for the key length."""
     dense: bool
     """Whether record i has offset delta i."""
     tombstones: bool
@@ -416,7 +414,6 @@ class RecordCursor:
     def extract_keys(self, count: cython.int) -> BatchKeys | None:
         """Return the keys of the *count* records that fill the buffer, or None if a key is null or a record corrupt."""
         keys = []
-        longest: cython.Py_ssize_t = 0
         is_dense: cython.bint = True
         has_values: cython.bint = True
         try:
@@ -425,11 +422,10 @@ class RecordCursor:
                 if self.key_length < 0:
                     return None
                 keys.append(self._copy_field(self.key_at, self.key_length))
-                longest = max(longest, self.key_length)
                 is_dense &= self.offset_delta == number
         except _INVALID:
             return None
-        return tuple.__new__(BatchKeys, (keys, longest, is_dense, not has_values)) if self.at == self.end else None
+        return tuple.__new__(BatchKeys, (keys, is_dense, not has_values)) if self.at == self.end else None
 
     def read_raw_records(self, numbers: Iterable[int], found: list[RawRecord]) -> int:
         """Add the records with the ascending indexes *numbers* to *found*, and return the position after the last."""

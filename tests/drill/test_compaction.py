@@ -46,6 +46,7 @@ def count_records(daemon):
         return count + len(messages) - 1
 
 
+@pytest.mark.cold_start
 @pytest.mark.parametrize("is_protected", [False, True], ids=["plain", "encrypted and versioned"])
 def test_bucket_and_readers_keep_only_the_live_data(tmp_path, minio_server, report_figure, is_protected):
     name = f"table-{is_protected}".lower()
@@ -81,5 +82,5 @@ def test_bucket_and_readers_keep_only_the_live_data(tmp_path, minio_server, repo
 
         daemon_ops.until("the replaced segments are deleted", lambda: measure_segments() < 1.1 * live_bytes)
         assert count_records(daemon) == KEYS
-        assert monitor.peak_mib - before_mib <= 300
+        assert monitor.peak_mib <= 300
         daemon.run_command("verify", "--deep", *bucket.set_args, *settings, "--remote", bucket.url, timeout_s=600)

@@ -27,6 +27,7 @@ MODULES = (
     "tierd.query.export.line_writer",
     "tierd.reader.key_hashes",
     "tierd.query.latest.shared_keys",
+    "tierd.storage.compaction.offset_map",
     "tierd.storage.fs.group_fsync",
 )
 """Those that take longest to compile come first."""

@@ -12,8 +12,8 @@ from kit.builders.logs import T0, TP, DataDirectory
 from kit.harnesses.compaction import COMPACTED, batches, clean, markers, plan, records
 from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.storage.compaction.batch_cleaner import ENTRY_BYTES
 from tierd.storage.compaction.cleaner import Cleaner, CleaningStopped
+from tierd.storage.compaction.offset_map import ENTRY_BYTES
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.compression import Codec

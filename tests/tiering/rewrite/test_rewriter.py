@@ -16,7 +16,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.reader.catalog.catalog import Catalog
 from tierd.remote.crc import crc32c
-from tierd.storage.compaction import batch_cleaner
+from tierd.storage.compaction import offset_map
 from tierd.storage.compaction.archive_cleaner import RewriteMismatch
 from tierd.tiering.rewrite.plan import Obstacle
 from tierd.tiering.startup.catalog_rebuild import rebuild_catalog
@@ -56,7 +56,7 @@ def test_compaction_keeps_the_state_and_finally_only_the_live_records(tmp_path, 
     async def scenario(log):
         if seed % 3 == 0:  # the offset map fills
             options = log.tierer.context.options
-            small = options.cleaner.model_copy(update={"memory_bytes": 5 * batch_cleaner.ENTRY_BYTES})
+            small = options.cleaner.model_copy(update={"memory_bytes": 5 * offset_map.ENTRY_BYTES})
             log.tierer.context.options = replace(options, cleaner=small)
         for _ in range(4):
             log.write_randomly(random, 25)
@@ -370,7 +370,7 @@ def test_segment_that_reads_back_differently_replaces_nothing(tmp_path):
 
 
 def test_cleaner_that_drops_a_live_record_replaces_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr(batch_cleaner.OffsetMap, "latest_within", lambda *_: [0])
+    monkeypatch.setattr(offset_map.OffsetMap, "latest_within", lambda *_: [0])
 
     async def scenario(log):
         await write_updates(log)

@@ -118,6 +118,18 @@ async def test_archived_and_pinned_records_are_erased_and_later_ones_stay(watche
 
 
 @with_watched_replica()
+async def test_merge_waits_for_a_pending_erasure(watched):
+    for _ in range(2):
+        append(watched)
+        await watched.cycle()
+    await record(watched)
+    merge = partial(watched.tierer.rewriter.run_now, watched.part, includes_earlier=False)
+    assert ((await merge()).waiting, len(watched.segments)) == ("an erasure of keys is in progress", 2)
+    assert await work(watched) == []
+    assert ((await merge()).totals.segments_after, search(watched)) == (1, [])
+
+
+@with_watched_replica()
 async def test_erasure_is_complete_only_after_a_pass_that_deletes_late_objects(watched):
     append(watched)
     await watched.cycle()

@@ -24,6 +24,7 @@ from tierd.reader.catalog.lost_segments import LostSegment
 from tierd.reader.catalog.schema import CatalogSegment, CopyState
 from tierd.reader.catalog.unloaded_pages import NotLoaded
 from tierd.remote.format.failures import Operation
+from tierd.remote.format.key_erasures import EndState
 from tierd.remote.format.rewrites import CleanMark, RewriteState
 from tierd.storage.compaction.archive_cleaner import Removal, RewrittenGroup
 from tierd.storage.compaction.job import find_settled_before_ms
@@ -295,7 +296,7 @@ class Rewriter:
         await self._add_mark(view)
         has_more = True
         while has_more and (stop := await self._plan_compaction(view, result, is_forced=is_forced)) is not None:
-            if (blocker := await self._blocker.get(self.find_blocker, is_forced=is_forced)) is not None:
+            if (blocker := await self._find_blocker(view, is_forced=is_forced)) is not None:
                 result.waiting = blocker
                 self._compact_later(view.id, _RECHECK_MS)
                 return
@@ -395,7 +396,7 @@ class Rewriter:
             start = rows[-1].remote.next_base if rows else start
             if has_more and groups and groups[-1][-1] is rows[-1]:
                 start = groups.pop()[0].remote.base  # the next rows may continue it
-            if groups and (blocker := await self._blocker.get(self.find_blocker, is_forced=is_forced)) is not None:
+            if groups and (blocker := await self._find_blocker(view, is_forced=is_forced)) is not None:
                 result.waiting = blocker
                 break
             if not await self._merge_groups(view, groups, result, is_forced=is_forced, report=report):
@@ -464,6 +465,12 @@ class Rewriter:
         return clock.monotonic_ms() + DAY_MS - (clock.now_ms() - phase_ms) % DAY_MS
 
     # --- both --------------------------------------------------------------------------------------------------------
+
+    async def _find_blocker(self, view: PartitionView, *, is_forced: bool) -> str | None:
+        erasures = await self._context.blocking(partial(self._context.list_key_erasures, view.id))
+        if any(end.progress.state is EndState.PENDING for _, end in erasures):
+            return "an erasure of keys is in progress"
+        return await self._blocker.get(self.find_blocker, is_forced=is_forced)
 
     def read_limits(self, view: PartitionView) -> GroupLimits:
         catalog = self._context.catalog

@@ -24,7 +24,10 @@ from simulation.seed_pool import run_forked
 _MODULES = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
 _WITHOUT_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror", "mirror_apps", "mirror_mishaps")
 _WITH_REWRITES = ("own", "own_mishaps", "mirror", "mirror_mishaps", "mirror_apps", "watch", "watch_apps")
-_WITH_KEYS = tuple(f"{mode}{kind}" for mode in ("own", "mirror") for kind in ("", "_mishaps", "_wal", "_versions"))
+_WITH_KEYS = (
+    *(f"{mode}{kind}" for mode in ("own", "mirror") for kind in ("", "_mishaps", "_wal", "_versions")),
+    "watch",
+)
 SCENARIOS = [
     *_MODULES,
     *(f"{name}-wal" for name in _WITHOUT_WAL),

@@ -4,6 +4,7 @@ from simulation import readers
 from simulation.hosts import SKIPPED_S, Hosts
 from simulation.kafka.cluster import Cluster
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import KeyEraser
 from simulation.programs import Node, start
 from simulation.timestamps import Timestamps
 from simulation.watch_ledger import qualify
@@ -107,6 +108,7 @@ class ClusterHosts(Hosts):
 
         objects = len(self.bucket.keys())
         allowed = _MAX_FINAL_REQUESTS + _FINAL_REQUESTS_PER_OBJECT * objects * len(self.nodes)
+        allowed *= 1 if KeyEraser.rng is None else 2  # the last erasures take days, and rebuild the key index
         limit = count_requests() + allowed
         while count_requests() < limit:
             self.workload.checkpoint_if_due()

@@ -13,9 +13,10 @@ from collections import defaultdict
 from simulation import key_erasure_ledger as stored
 from simulation import readers
 from simulation.kernel import Violation, kernel
-from simulation.key_erasure_ledger import KeyErasure, MirrorKeyErasure
+from simulation.key_erasure_ledger import KeyErasure, MirrorKeyErasure, WatchKeyErasure
 from simulation.progress import accept_gaps
 from simulation.wal.clients import Clients
+from simulation.watch_ledger import qualify
 
 _COMMANDS = 6
 _POLL_S = 5
@@ -82,6 +83,9 @@ class KeyEraser(ABC):
     def _list_served(self, node):
         """Return entries that the daemon or its bucket is known to have."""
 
+    def _iter_files(self, node):
+        return stored.iter_files(node.data.parent, node.runtime)
+
     def _read_stops(self, rows):
         return {(row["topic"], row["partition"]): row["erased_to"] for row in rows}
 
@@ -106,7 +110,7 @@ class KeyEraser(ABC):
             self._note_erased(erasure)
             self._require_absent(erasure, stored.iter_objects(self._bucket.store), "at its success")
             if node.daemon is erasure.daemon and node.is_running:
-                self._require_absent(erasure, stored.iter_files(node), "at its success")
+                self._require_absent(erasure, self._iter_files(node), "at its success")
                 self._require_unread(erasure, node)
         return code
 
@@ -158,7 +162,7 @@ class KeyEraser(ABC):
                 self._note_erased(erasure)
             if erasure.erased_ms is not None:
                 self._require_absent(erasure, stored.iter_objects(self._bucket.store), "in the end")
-                self._require_absent(erasure, stored.iter_files(owner), "in the end")
+                self._require_absent(erasure, self._iter_files(owner), "in the end")
                 self._require_unread(erasure, owner)
 
     def _await_completion(self, owner):
@@ -247,6 +251,51 @@ class MirrorKeyEraser(KeyEraser):
                 for partition in source.partitions
             }
         return code
+
+
+class WatchKeyEraser(KeyEraser):
+    """Kafka's files and the pins keep the records, and a node may serve them from there."""
+
+    erasure_class = WatchKeyErasure
+
+    def _list_served(self, node):
+        self._ledger.follow_cluster()
+        return list(self._ledger.entries.values())
+
+    def _iter_files(self, node):
+        return stored.iter_files(node.state, node.runtime)
+
+    def _read_stops(self, rows):
+        return {(qualify(row["topic"], row["topic_id"]), row["partition"]): row["erased_to"] for row in rows}
+
+    def _require_unread(self, erasure, node):
+        """The checker reads the archive."""
+
+    def finish(self, _):
+        """The operator repeats each command, and erases the topics that no leader can rewrite."""
+        if self.rng is None:
+            return
+        nodes = self._scenario.nodes
+        self._erase_some(nodes[0])
+        self._scenario.pass_day()
+        for topic in sorted({erasure.topic for erasure in self._ledger.key_erasures}):
+            keys = sorted(key for name, key in self.requested if name == topic)
+            if self.erase(node := self.rng.choice(nodes), topic, keys) != 0:
+                for history in sorted(set(_ADVICE.findall(node.last_output))):
+                    self._erase_history(node, history)
+                if self.erase(node, topic, keys) != 0:
+                    raise Violation(f"31: without faults, {self._ledger.key_erasures[-1]} fails: {node.last_output}")
+        self._scenario.pass_day()
+        for _ in range(_POLLS):
+            kernel.sleep(_POLL_S)
+            if all((records := stored.read_records(self._bucket.store)).values()):
+                break
+        else:
+            raise Violation(f"31: the erasures do not complete: {records}")
+        for erasure in (one for one in self._ledger.key_erasures if one.erased_ms is not None):
+            self._require_absent(erasure, stored.iter_objects(self._bucket.store), "in the end")
+            for node in nodes:
+                self._require_absent(erasure, self._iter_files(node), "in the end")
 
 
 class VersionsKeyEraser(KeyEraser):

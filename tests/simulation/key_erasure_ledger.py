@@ -61,6 +61,15 @@ class MirrorKeyErasure(KeyErasure):
         return self.names(entry) and self.is_below_end(entry)
 
 
+class WatchKeyErasure(KeyErasure):
+    """After a truncation, it also covers the earlier records above its end, and later ones below."""
+
+    def may_remove(self, entry):
+        if not self.names(entry):
+            return False
+        return self.ended_ms is None or entry.appended_ms <= self.ended_ms or self.is_below_end(entry)
+
+
 def _encode(entry):
     """In a batch, the key and the value each follow their length. A mirror's ledger appends the history to a value."""
     return b"".join(bytes([2 * len(part)]) + part for part in (entry.key, entry.value.partition(b"@")[0]))
@@ -76,8 +85,8 @@ def iter_objects(store):
         yield f"the multipart upload of {upload.key}", b"".join(part for _, part in sorted(upload.parts.items()))
 
 
-def iter_files(node):
-    paths = (path for root in (node.data.parent, node.runtime) for path in sorted(root.rglob("*")))
+def iter_files(*roots):
+    paths = (path for root in roots for path in sorted(root.rglob("*")))
     yield from ((str(path), path.read_bytes()) for path in paths if path.is_file())
 
 

@@ -75,7 +75,7 @@ def _check(live, old, new, *, may_compact):
     kernel.count("rewrite checked: merge" if is_merge else "rewrite checked: compaction")
     topic = new[0].remote.log_key.partition("/")[0][:-23]
     erased = {key for name, key in KeyEraser.requested if name == topic}
-    if not (is_merge or may_compact):
+    if not (is_merge or may_compact or erased):
         kernel.fail(f"{where} has other batches than its sources")
     before, after = _read_outcomes([*rest, *before]), _read_outcomes([*rest, *after])
     if changed := after.items() - before.items():

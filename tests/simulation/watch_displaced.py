@@ -104,6 +104,7 @@ class DisplacedChecker:
         ledger, snapshot = self._ledger, self._bucket.snapshot()
         entries = filter(None, map(ledger.entries.get, sorted(values - self._maybe_erased)))
         required = [e for e in entries if _name_of(e) not in ledger.erasing and not ledger.has_expired(e)]
+        required = [entry for entry in required if not ledger.may_have_erased_key(entry)]
         if not required:
             return
         kept_as = {json.loads(snapshot.store.get(key))["topic"] for key in _list_displaced(snapshot)}
@@ -118,7 +119,7 @@ class DisplacedChecker:
         entry = ledger.entries.get(value)
         if entry is None:
             return ledger.has_retention(item.topic)
-        return ledger.has_expired(entry) or ledger.may_be_compacted(entry)
+        return ledger.has_expired(entry) or ledger.may_be_compacted(entry) or ledger.may_have_erased_key(entry)
 
 
 def _name_of(entry):

@@ -12,6 +12,7 @@ from simulation.cluster_hosts import ClusterHosts
 from simulation.kafka.cluster import Removal
 from simulation.kafka.workload import Workload
 from simulation.kernel import Violation, kernel
+from simulation.key_erasing import WatchKeyEraser
 from simulation.operations import Operations
 from simulation.programs import Node, command
 from simulation.promise_monitor import PromiseMonitor
@@ -81,6 +82,7 @@ class Scenario(ClusterHosts):
         require_stable_uploads(self.cluster)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         self.displaced = DisplacedChecker(self.ledger, self.bucket)
+        self.key_eraser = WatchKeyEraser(self)
         settings = self.choose_settings()
         self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
         self.create_topics(settings, 'topics."*"')
@@ -117,7 +119,7 @@ class Scenario(ClusterHosts):
         events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
         actors = [self.repeat(rng.choice([0.2, 0.4]), self._step_kafka), self.repeat(40, self.read)]
         actors += [self.repeat(rng.choice([8, 30]), self.operate, node) for node in self.nodes]
-        actors += operations.start(self.repeat)
+        actors += [*operations.start(self.repeat), *self.key_eraser.start()]
         for event in rng.choices(events, k=rng.randint(3, 9)):
             kernel.sleep(rng.choice([1, 3, 10, 15]) * rng.random())
             kernel.count(f"watch: {event.__name__}")
@@ -130,6 +132,7 @@ class Scenario(ClusterHosts):
         self._converge()
         operations.finish()
         self.check_progress()
+        self.key_eraser.finish(None)
 
     def _start_nodes(self):
         for node in self.nodes:

@@ -173,6 +173,28 @@ def test_poller_completes_the_partitions_in_the_background(catalog, monkeypatch,
     asyncio.run(work())
 
 
+def test_replaced_segment_of_an_unloaded_page_does_not_stay_in_the_read_cache(catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    inventory, old_ids, kept = BucketInventory(log.bucket, catalog), {entries[2].segment_id}, []
+    scan(inventory, None)
+    log.bucket.store.delete([log.key(entries[2], kind) for kind in ObjectKind])
+    log.write_head(1, [*entries[:2], log.upload(4, 6, HISTORY, owner_epoch=1), *entries[3:]])
+
+    async def purge_cache():
+        kept.append(catalog.find_committed(old_ids))
+
+    async def work():
+        poller = BucketPoller(inventory, 1_000, forget=lambda _: None, purge_cache=purge_cache, depth=SERVING)
+        await poller.rescan()
+        assert not catalog.is_loaded(PART)
+        await purge_cache()
+        inventory.damaged.add(PART)
+        await poller.rescan()
+
+    asyncio.run(work())
+    assert kept == [set(), set()]
+
+
 def test_each_partition_has_one_turn_a_day():
     segments = {number: 100 * (1 + number % 7) for number in range(50)}
     turns = DailyTurns(scans_per_day=200)

@@ -243,11 +243,12 @@ class Catalog(SegmentQueries):
     # --- segments ----------------------------------------------------------------------------------------------------
 
     def find_committed(self, segment_ids: Set[Uuid]) -> set[Uuid]:
-        """Return those of *segment_ids* that are loaded and committed."""
-        return {row.remote.segment_id for row in self.find_by_ids(segment_ids)}
+        """Return those of *segment_ids* that are loaded and committed. A row in an unloaded page may be outdated."""
+        found = (row.remote for row in self.find_by_ids(segment_ids))
+        return {item.segment_id for item in found if not self.pages.find_unloaded(item.part, item.base, item.base + 1)}
 
     def find_by_ids(self, segment_ids: Iterable[Uuid]) -> Iterator[CatalogSegment]:
-        """Yield the loaded, committed segments with these ids. Each ten thousand of them cost a scan of all rows."""
+        """Yield the committed rows with these ids. Each ten thousand of them cost a scan of all rows."""
         for batch in batched((segment_id.raw for segment_id in segment_ids), _MAX_VARIABLES, strict=False):
             yield from self._segments(f"WHERE segment_id IN ({', '.join('?' * len(batch))}) {READABLE}", batch)
 

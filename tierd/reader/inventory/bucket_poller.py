@@ -86,7 +86,8 @@ class BucketPoller:
         depth: ScanDepth = FOR_SERVING,
     ) -> None:
         """*forget* receives each segment that is no longer readable. *purge_cache* is awaited after a scan that finds
-        an erasure for the first time. With *wal*, the *inventory* must be that of its bucket."""
+        an erasure for the first time, or lists the last older segments. With *wal*, the *inventory* must be that of its
+        bucket."""
         self._inventory = inventory
         self._wal = wal
         self._depth = depth
@@ -251,6 +252,7 @@ class BucketPoller:
     async def _scan(self, priority: Priority, *, incremental: bool = False, due: Iterable[PartitionId] = ()) -> None:
         async with self._scanning:
             self._inventory.damaged.update(due)
+            had_unlisted = bool(self._inventory.measure_unlisted())
             try:
                 topics = await self.bucket.transfers.run(partial(self._refresh, incremental), priority)
             finally:
@@ -261,9 +263,11 @@ class BucketPoller:
             versions = {part: _get_erasure_version(head) for part, head in heads.items()}
             if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:
                 self.on_erased(erased)
-                if self._purge_cache is not None:
-                    await self._purge_cache()
-                self._erased.update(versions)
+            # A read that loads a page replaces its outdated rows, so that no scan finds them removed.
+            is_completed = had_unlisted and not self._inventory.measure_unlisted()
+            if self._purge_cache is not None and (erased or is_completed):
+                await self._purge_cache()
+            self._erased.update(versions)
 
     def _refresh(self, incremental: bool) -> dict[Uuid, ArchivedTopic]:
         inventory = self._inventory

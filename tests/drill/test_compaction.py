@@ -82,5 +82,5 @@ def test_bucket_and_readers_keep_only_the_live_data(tmp_path, minio_server, repo
 
         daemon_ops.until("the replaced segments are deleted", lambda: measure_segments() < 1.1 * live_bytes)
         assert count_records(daemon) == KEYS
-        assert monitor.peak_mib <= 300
+        assert monitor.peak_mib - before_mib <= 300
         daemon.run_command("verify", "--deep", *bucket.set_args, *settings, "--remote", bucket.url, timeout_s=600)

@@ -290,6 +290,20 @@ def test_resumed_restore_takes_a_later_commit(wal, restore, to, before, words, r
     assert not list(to.glob("*/*.txnindex"))
 
 
+def test_resumed_restore_for_kafka_has_the_records_before_its_group_offsets(wal, restore, to, before, tmp_path):
+    """The first run finds no WAL."""
+    wal.roll()
+    (tmp_path / "bucket/tierd/wal").rename(tmp_path / "wal")
+    before(Restorer, "_write_checkpoints", interrupt)
+    restore("--zookeeper-broker", "1", code=1)
+    (tmp_path / "wal").rename(tmp_path / "bucket/tierd/wal")
+    wal.fill()
+    wal.commit(3)
+    found = restore("--zookeeper-broker", "1")
+    assert (list_ranges(found), found["groups"]["lowered"]) == ([(0, 3)] * 2, [])
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
 def test_resumed_restore_drops_a_group_that_was_deleted_since(wal, restore, to, before):
     wal.commit(1, "deleted")
     before(Restorer, "_write_checkpoints", interrupt)

@@ -259,8 +259,7 @@ class RestoreJournal:
     share_state_id: Id | None = None
     """The same for `__share_group_state`."""
     ends: tuple[EndOffset, ...] = ()
-    """The end offsets of all partitions, if they are cut or get markers appended. They must not move if the bucket has
-    grown by the next run."""
+    """The end offsets of all partitions, if they are cut. They must not move if the bucket has grown by the next run."""
     end_findings: EndFindings | None = None
     """None without `ends`, or from an earlier release."""
     consistent: ConsistentTime | None = None
@@ -269,7 +268,7 @@ class RestoreJournal:
     wal: WalReport | None = None
     """The write-ahead log as it was when the end offsets were chosen."""
     tails: tuple[LogTail, ...] = ()
-    """One for each partition, once a run has used the write-ahead log."""
+    """One for each partition, once a run has used the write-ahead log, or has appended markers to uncut logs."""
 
     def with_wal(self, wal: WalReport | None) -> RestoreJournal:
         """Return the journal with the report *wal*.

@@ -143,9 +143,7 @@ class _LogPlanner:
         if self.job.asked.cuts or self.job.ends:
             with self._listener.show_progress() as report:
                 plan = self._apply_bounds(plan, report)
-        elif not self.job.asked.is_for_kafka:
-            return plan  # nothing is appended to the logs, so a resumed run may extend them
-        self._record_ends(plan)
+            self._record_ends(plan)
         return plan
 
     def plan_consistent(self, bucket: Bucket) -> tuple[RestorePlan, ArchivedMetadata]:

@@ -72,7 +72,7 @@ def write_restore(
     make_directory(disk, target.state_dir)
     lock = DirectoryLock(to)
     try:
-        if job.wal is not None or job.tails:
+        if job.wal is not None or job.tails or (job.asked.is_for_kafka and not job.ends):
             reopen_changed(disk, to, plan, job)
             job = replace(job, tails=tuple(list_tails(inventory.bucket, plan)))
         save_journal(disk, target.journal_file, job)
@@ -287,8 +287,8 @@ def register_topics(
         registry.put(INHERITED, "restore")
 
 
-# --- Resumes a restore that has used the write-ahead log. Blocking.
-# Its converted segments are not final: by the next run they may be longer, or uploaded with other bounds. A transaction
+# --- Resumes a restore whose logs do not end with uploaded segments as they are. Blocking.
+# Segments from the WAL are not final: by the next run they may be longer, or uploaded with other bounds. A transaction
 # that the first run aborted may have been committed. Each partition whose end has changed is therefore reopened.
 def list_tails(bucket: Bucket, plan: RestorePlan) -> Iterator[LogTail]:
     for partition in plan.partitions:

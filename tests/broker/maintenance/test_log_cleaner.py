@@ -209,6 +209,28 @@ def test_failing_partition_backs_off_and_does_not_block_others(tmp_path: Path) -
     assert bad.log.compaction.cleaned_to is None
 
 
+def test_eviction_during_cleaning_is_no_failure(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, COMPACTED)
+    [partition] = harness.partitions
+
+    def evict(job: CleanJob) -> None:
+        if len(harness.worker.jobs) == 1:
+            partition.log.evict(job.sources[1].base)
+
+    harness.worker.before = evict
+    harness.drive(lambda: cleaned(partition) or harness.counters.cleanings_failed > 0)
+    assert harness.counters.cleanings_failed == 0
+
+
+def test_failure_ends_when_nothing_is_left_to_clean(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, COMPACTED)
+    [partition] = harness.partitions
+    partition.log.compaction.problem = "the CRC does not match"
+    partition.log.evict(partition.log.view().active_base)
+    harness.drive(lambda: partition.log.compaction.problem is None)
+    assert not harness.worker.jobs
+
+
 def test_partition_deleted_during_cleaning_is_not_swapped(tmp_path: Path) -> None:
     harness = Harness(tmp_path, COMPACTED)
     [partition] = harness.partitions

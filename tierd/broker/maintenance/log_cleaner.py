@@ -106,9 +106,9 @@ class LogCleaner:
             self._skip_until_ms.pop(partition.id, None)
             async with self._cleaning:
                 while self._plan(partition, is_forced=True) is not None:  # a pass ends when the offset map is full
-                    cleaned_to = compaction.cleaned_to
+                    before = compaction.cleaned_to, partition.log.local_start
                     await self._clean(partition, is_forced=True)
-                    if compaction.cleaned_to == cleaned_to:
+                    if (compaction.cleaned_to, partition.log.local_start) == before:
                         break
             if compaction.problem is not None:
                 errors.append(f"cannot compact the local log of {partition}: {compaction.problem}")
@@ -136,10 +136,13 @@ class LogCleaner:
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
-            return self._plan_clean(partition, partition.remote, is_forced=is_forced)
+            plan = self._plan_clean(partition, partition.remote, is_forced=is_forced)
         except (CorruptFile, OSError) as error:
             self._record_failure(partition, error)
             return None
+        if plan is None:  # whatever has failed is no longer due, for example because it was evicted
+            local_log.compaction.problem = None
+        return plan
 
     def _plan_clean(self, partition: Partition, remote: RemotePartition | None, *, is_forced: bool) -> CleanPlan | None:
         now_ms = self._clock_guard.expiry_time_ms(partition.log.settings.min_compaction_lag_ms)
@@ -153,7 +156,7 @@ class LogCleaner:
         return self._tier.claim.state is ClaimState.HELD and partition.id not in self._partitions.waiting
 
     async def _clean(self, partition: Partition, *, is_forced: bool = False) -> None:
-        compaction = partition.log.compaction
+        compaction, local_start = partition.log.compaction, partition.log.local_start
         if compaction.running:  # an erasure has begun since the partition was chosen
             return
         compaction.running = True
@@ -169,7 +172,8 @@ class LogCleaner:
             if not await self._handle_missing_txn_index(partition, error):
                 self._record_failure(partition, error)
         except (TierdError, OSError) as error:  # TimeoutError is an OSError
-            self._record_failure(partition, error)
+            if partition.log.local_start == local_start:  # otherwise its files were evicted or have expired
+                self._record_failure(partition, error)
         finally:
             compaction.running = False
             partition.notify_tierer(self._tier)

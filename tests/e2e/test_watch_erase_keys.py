@@ -49,7 +49,7 @@ def test_no_upload_repair_or_import_brings_the_key_back(tmp_path, capsys, monkey
         def erase(node):
             location = fleet.tierds[node].location_args
             ended = tierd(capsys, "erase", "cards", "--key", KEY, "--yes", "--json", *location)
-            assert ended.code == 0, ended
+            assert (ended.code, "note: waiting for " in ended.err) == (0, True), ended
             return json.loads(ended.out)
 
         for number in range(2):

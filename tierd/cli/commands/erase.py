@@ -4,7 +4,7 @@ import os
 import re
 import sys
 from base64 import b64encode
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -93,7 +93,7 @@ def erase(
             return Exit.FAILED
     try:
         with progress_bar("erase") as update_progress:
-            reply = request(dry_run=dry_run, on_progress=update_progress)
+            reply = request(dry_run=dry_run, on_progress=partial(_show_progress, update_progress))
     except DaemonExited as error:
         if dry_run:
             raise
@@ -104,6 +104,14 @@ def erase(
     else:
         _print_report(reply.result, to_stderr=False)
     return reply.exit
+
+
+def _show_progress(update_bar: Callable[[Mapping[str, Any]], None], progress: Mapping[str, Any]) -> None:
+    if count := progress.get("awaited_partitions"):
+        why = "another node finds the request within remote.refresh.interval.ms"
+        click.echo(f"note: waiting for {counted(count, 'partition')}; {why}", err=True)
+    else:
+        update_bar(progress)
 
 
 def _collect_keys(texts: Sequence[str], encoded: Sequence[str], files: Sequence[Path]) -> list[bytes]:

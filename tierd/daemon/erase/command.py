@@ -108,7 +108,7 @@ class EraseCommand:
         keys = list(dict.fromkeys(map(b64decode, request["keys"])))
         if self._keys is None or self._local is None:
             dry_run = bool(request.get("dry_run"))
-            return await self._tasks.run_shielded(self._erase_keys_in_cluster(target, keys, dry_run=dry_run))
+            return await self._tasks.run_shielded(self._erase_keys_in_cluster(target, keys, progress, dry_run=dry_run))
         if request.get("dry_run"):
             plans = await self._plan_with_displaced(target, None, dry_run=True)
             return self._respond_to_keys(
@@ -117,12 +117,16 @@ class EraseCommand:
         work = self._erase_keys(self._keys, target, keys, lambda update: progress(asdict(update) | {"detail": ""}))
         return await self._tasks.run_shielded(work)
 
-    async def _erase_keys_in_cluster(self, target: EraseTarget, keys: Sequence[bytes], *, dry_run: bool) -> Response:
+    async def _erase_keys_in_cluster(
+        self, target: EraseTarget, keys: Sequence[bytes], progress: Progress, *, dry_run: bool
+    ) -> Response:
         """Watch mode needs no journal, because every node follows the record in the bucket."""
-        assert self._tierer is not None
+        tierer = self._tierer
+        assert tierer is not None
         plan = await self._plan(target, None, dry_run=dry_run)
         call = m.erase_keys_in_cluster(target, plan, tuple(keys), dry=dry_run)
-        outcomes = {target: KeyErasureOutcome(await self._tierer.call_while_responsive(call))}
+        work = tierer.run_command(call, lambda count: progress({"awaited_partitions": count}))
+        outcomes = {target: KeyErasureOutcome(await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason))}
         plans = {target: replace(plan, remainders=())}
         response = self._respond_to_keys(target, len(keys), plans, outcomes, (), dry_run=dry_run)
         if not dry_run:

@@ -29,7 +29,6 @@ from tierd.remote.wrappers.metering import Latencies
 from tierd.status.document import TIERER_WAIT_S
 from tierd.storage.view import ComparedSegment, FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 from tierd.tiering.failures import SILENCE_MS
-from tierd.tiering.interface.command_results import CommandProgress, ProgressCallback
 from tierd.tiering.interface.options import TiererOptions
 
 log = logging.getLogger(__name__)
@@ -225,7 +224,9 @@ class TiererClient:
         except TierdError, TimeoutError:
             return None
 
-    async def run_command[Reply](self, request: Request[Reply, CommandProgress], report: ProgressCallback) -> Reply:
+    async def run_command[Reply, Update](
+        self, request: Request[Reply, Update], report: Callable[[Update], None]
+    ) -> Reply:
         """Like `call`, but pass the command's progress to *report*."""
         self._require_ready()
         return await self.rpc.stream(request, report)

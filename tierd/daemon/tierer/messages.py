@@ -278,11 +278,14 @@ def erase_keys(erasure: KeyErasure, plain_keys: tuple[bytes, ...], /) -> KeyEras
     """Remove the records of a recorded erasure from the bucket. The local logs must have none of them."""
 
 
-@Procedure
+@with_progress(int)
 def erase_keys_in_cluster(
     target: EraseTarget, plan: ErasePlan, keys: tuple[bytes, ...], /, *, dry: bool
 ) -> KeyEraseResult:
-    """In watch mode, record an erasure of keys, and wait for the partitions' leaders."""
+    """In watch mode, record an erasure of keys, and wait for the partitions' leaders.
+
+    The progress is the number of partitions without a result.
+    """
 
 
 @Procedure

@@ -85,7 +85,11 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
 
     key_worker = KeyErasureWorker(tierer, drop_cached)
     process.spawn(key_worker.run())
-    process.rpc.register(m.erase_keys_in_cluster.handled_by(KeyErasureCommand(key_worker).run))
+    process.rpc.register(
+        m.erase_keys_in_cluster.handled_with_call(
+            lambda call, *request, dry: KeyErasureCommand(key_worker, call.send_progress).run(*request, dry=dry)
+        )
+    )
 
 
 def _start_leaderless_retention(

@@ -259,7 +259,7 @@ class RestoreJournal:
     share_state_id: Id | None = None
     """The same for `__share_group_state`."""
     ends: tuple[EndOffset, ...] = ()
-    """The end offsets of all partitions, if they are cut. They must not move if the bucket has grown by the next run."""
+    """The end offsets of all partitions, if they are cut. They must not move if the bucket grows."""
     end_findings: EndFindings | None = None
     """None without `ends`, or from an earlier release."""
     consistent: ConsistentTime | None = None

@@ -6,7 +6,7 @@ The node that receives the command only writes the record, and waits for the res
 import asyncio
 import logging
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -35,6 +35,8 @@ _POLL_S = 1.0
 @dataclass(frozen=True, slots=True)
 class KeyErasureCommand:
     worker: KeyErasureWorker
+    report: Callable[[int], None] = lambda partitions: None
+    """Receives the number of partitions without a result, whenever it changes."""
 
     async def run(self, target: EraseTarget, plan: ErasePlan, keys: Sequence[bytes], *, dry: bool) -> KeyEraseResult:
         """Raises TierdError unless the erasure is recorded, or this is a *dry* run."""
@@ -119,7 +121,7 @@ class KeyErasureCommand:
         """Return the record once every partition has a result, or no node has shown any work for too long."""
         context, records = self.worker.tierer.context, self.worker.tierer.key_erasures
         patience_ms = context.options.remote.refresh_interval_ms + ERASURE_CHECK_INTERVAL_MS + 3 * HEARTBEAT_MS
-        changed_ms = context.clock.monotonic_ms()
+        changed_ms, reported = context.clock.monotonic_ms(), 0
         while context.clock.monotonic_ms() - changed_ms < patience_ms:
             await asyncio.sleep(_POLL_S)
             try:
@@ -127,9 +129,11 @@ class KeyErasureCommand:
                 current = next(item for item in found if item.erasure_id == erasure.erasure_id)
                 if current.revision != erasure.revision:
                     erasure, changed_ms = current, context.clock.monotonic_ms()
-                if all(end.progress.state is not EndState.PENDING for end in erasure.ends):
+                if not (pending := sum(end.progress.state is EndState.PENDING for end in erasure.ends)):
                     await self.worker.drop_cached()
                     break
+                if pending != reported:
+                    self.report(reported := pending)
             except TierdError as error:
                 log.warning("cannot read the progress of an erasure: %s", error, extra={"topic": erasure.topic})
         return erasure

@@ -184,6 +184,11 @@ class FrozenArchive:
         self.exclusions = [word for topic in topics if topic not in self.topics for word in ("--exclude-topic", topic)]
         """The options that leave out the topics with displaced records."""
 
+    @property
+    def cut_options(self):
+        """The options that select a consistent recovery, which is the default only once a node has written a report."""
+        return [] if any(self.bucket.store.list("tierd/nodes/")) else ["--consistent"]
+
     def copy(self, rng, lost_keys):
         """Return the same archive without the objects *lost_keys*. *rng* decides its faults."""
         bucket = self.bucket.snapshot()

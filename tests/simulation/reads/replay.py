@@ -67,7 +67,7 @@ class Replay:
     def _select_live(self):
         """A dry run names the topics, and every later run must have the same ones."""
         words = "--all", *self._archive.exclusions, "--bootstrap", self._target.address
-        process = self._archive.start("replay", *words, "--dry-run")
+        process = self._archive.start("replay", *words, *self._archive.cut_options, "--dry-run")
         process.wait(_DRY_RUN_S)
         document = {} if process.is_alive else parse_document(process)
         if "topics" not in document:
@@ -156,7 +156,7 @@ class Replay:
             if self._is_consistent:
                 self._outputs[topic.id].add_hidden(topic)
             self._target.add_partitions(self._name_target(topic), len(topic.offsets))
-        options = *self._selection.words, *self._list_flags(), *flags
+        options = *self._selection.words, *self._list_flags(), *self._archive.cut_options * self._is_consistent, *flags
         exclusions = self._archive.exclusions if "--all" in self._names else ()
         return "replay", *self._names, *exclusions, "--bootstrap", self._target.address, *options
 

@@ -55,8 +55,7 @@ class Restore:
         # For Kafka, the restore aborts open transactions itself.
         words = "restore", "--to", self._root / "data", "--zookeeper-broker", 1, *self._archive.exclusions
         words += (*self._options, "--no-live-only" if self._is_consistent else "--no-consistent")  # for all topics
-        if self._is_consistent and not any(self._archive.bucket.store.list("tierd/nodes/")):
-            words += ("--consistent",)  # without a node report, that is not the default
+        words += (*self._archive.cut_options,) * self._is_consistent
         for _ in range(self._rng.choice([0, 0, 1, 2])):
             process = self._archive.run_interrupted(*words, max_steps=self._rng.choice([20, 200]))
             if "partitions" in parse_document(process):

@@ -101,6 +101,7 @@ def format_trace(root, *, is_full):
 
 def simulate(scenario, seed, arguments, root):
     from simulation import key_erasing, rewriting, safety_rules, thresholds
+    from simulation.cluster_hosts import ClusterHosts
     from simulation.wal.setup import disable_wal, vary_wal
 
     runtime.on_signal(signal.SIGALRM, fail_endless_seed)
@@ -117,6 +118,7 @@ def simulate(scenario, seed, arguments, root):
 
     def run_seed():
         name, _, variant = scenario.partition("+")
+        ClusterHosts.has_rewrites = bool(variant)
         if variant == "keys":
             key_erasing.install(random.Random(f"keys {seed}"))
         if variant == "rewrites" or (variant == "keys" and name in _WITH_REWRITES and seed % 2):

@@ -4,7 +4,6 @@ from simulation import readers
 from simulation.hosts import SKIPPED_S, Hosts
 from simulation.kafka.cluster import Cluster
 from simulation.kernel import Violation, kernel
-from simulation.key_erasing import KeyEraser
 from simulation.programs import Node, start
 from simulation.timestamps import Timestamps
 from simulation.watch_ledger import qualify
@@ -19,6 +18,9 @@ _FIRST_CONTACT_S = 12
 
 class ClusterHosts(Hosts):
     """A subclass sets `ledger` and `workload`."""
+
+    has_rewrites = False
+    """Whether the seed replaces segments all the time, after which the key index is built again."""
 
     def __init__(self, rng, root, brokers=None):
         super().__init__(rng, root)
@@ -108,7 +110,7 @@ class ClusterHosts(Hosts):
 
         objects = len(self.bucket.keys())
         allowed = _MAX_FINAL_REQUESTS + _FINAL_REQUESTS_PER_OBJECT * objects * len(self.nodes)
-        allowed *= 1 if KeyEraser.rng is None else 2  # the last erasures take days, and rebuild the key index
+        allowed *= 2 if self.has_rewrites else 1
         limit = count_requests() + allowed
         while count_requests() < limit:
             self.workload.checkpoint_if_due()

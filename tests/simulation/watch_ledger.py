@@ -334,6 +334,7 @@ class WatchLedger(ClusterLedger):
         """The entries of the uploaded segments whose end an election has discarded."""
         self._reused_from = {}
         """By partition, the first offset that an election has discarded."""
+        self.observers.append(self.follow_cluster)  # an unverified range may be reported after Kafka's last change
 
     def record_erasure(self, history, number, stop):
         for entry in self.of(history, number):

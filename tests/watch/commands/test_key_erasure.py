@@ -289,6 +289,22 @@ async def test_segment_that_is_displaced_before_its_rewrite_is_reported(watched)
 
 
 @with_watched_replica()
+async def test_sources_of_a_displaced_merge_are_not_kept_as_the_only_copy(watched):
+    for _ in range(2):
+        append(watched, roll=False)
+        await watched.cycle(MAX_AGE_MS)
+        await watched.cycle(MAX_AGE_MS)
+    assert (await watched.tierer.rewriter.run_now(watched.part, includes_earlier=False)).totals.segments_before == 2
+    await record(watched)
+    watched.replica.elect(truncate_to=0)
+    watched.replica.append(key=b"other")
+    await watched.commit(MAX_AGE_MS)
+    (detail,) = await work(watched)
+    assert "no leader can rewrite; `tierd erase orders.displaced-" in detail
+    assert ["displaced" in key for key in search(watched)] == [True]
+
+
+@with_watched_replica()
 async def test_deleted_topic_with_the_key_is_reported(watched):
     append(watched)
     await watched.cycle()

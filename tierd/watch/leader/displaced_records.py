@@ -18,6 +18,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
 from tierd.base.text import format_topic_command
 from tierd.config.topic_settings import MIB
+from tierd.reader.catalog.overlap_resolution import epoch_at
 from tierd.reader.catalog.partition_loader import LoadedPartition
 from tierd.reader.catalog.remote_segment import RemoteSegment
 from tierd.reader.catalog.schema import CatalogSegment
@@ -151,12 +152,11 @@ class DisplacedKeeper:
         discarded = [remote for remote in remotes if is_divergent(epochs, remote.base, remote.epochs[0].epoch)]
         found: set[Uuid] = set()
         for notice, head in self._read_displacements(name, part) if discarded else ():
-            copied = {entry.segment_id for entry in head.entries}
             expired_to = min(head.log_start, notice.stop)
             found.update(
                 remote.segment_id
                 for remote in discarded
-                if remote.segment_id in copied or notice.start < remote.next_base <= expired_to
+                if _has_records_of(head, remote) or notice.start < remote.next_base <= expired_to
             )
         return found
 
@@ -267,6 +267,18 @@ class DisplacedKeeper:
     def _read_head(self, kept: Displacement, part: PartitionId) -> Head | None:
         key = self.bucket.keys.head(kept.topic, kept.topic_id, part.partition)
         return load_head(self.bucket.store, self.bucket.keys, key, lambda raw, why: None)[0]
+
+
+def _has_records_of(head: Head, segment: RemoteSegment) -> bool:
+    """Return whether *head* lists the records of *segment*, even in the segments on the other side of a rewrite.
+
+    Logs that have the same leader epoch at an offset are equal up to there.
+    """
+    last = segment.next_base - 1
+    entries = [entry for entry in head.entries if segment.base < entry.next_base and entry.base <= last]
+    if uncovered([(entry.base, entry.next_base) for entry in entries], segment.base, segment.next_base):
+        return False
+    return epoch_at(entries[-1].epochs, last) == epoch_at(segment.epochs, last)
 
 
 def write_displaced_topic_file(

@@ -1,6 +1,7 @@
 """`--latest-per-key` in `tierd cat` and `tierd export`: the state, and every reason for which it may be wrong."""
 
 import json
+import re
 from functools import partial
 from itertools import pairwise
 from random import Random
@@ -173,6 +174,18 @@ def test_gap_is_reported_once_however_little_is_printed(topic, words):
     result = topic.cat(*words)
     assert (result.code, result.err.count("cannot read offset 2")) == (1, 1)
     assert "any key of this partition may be missing or outdated" in result.err
+
+
+@pytest.mark.parametrize("words", [(), ("--order", "time")])
+def test_replaced_record_between_missing_ones_is_not_reported(topic, words):
+    topic.log.data(T0_MS, producer=(1, 0))
+    topic.add("a1", is_uploaded=False)
+    topic.log.data(T0_MS, producer=(1, 0), sequence=1)
+    topic.add("b1", is_uploaded=False)
+    topic.upload((0, 4))
+    topic.log.marker(T0_MS, (1, 0))
+    topic.add("a2")
+    assert re.findall(r"cannot read offsets? (\d+)", topic.cat(*words).err) == ["0", "2", "4"]
 
 
 def test_export_writes_nothing_of_a_partition_until_its_gaps_are_filled(topic):

@@ -185,8 +185,7 @@ class LatestReader(RecordReader):
     def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords]:
         for plan in self.plans:
             yield from self._list_missing(plan)
-        with closing(super().merge_by_time(render)) as items:
-            yield from self._drop_reported(items)
+        yield from super().merge_by_time(render)
 
     def not_covered(self) -> list[NotCovered]:
         return [*super().not_covered(), *self._describe_state()]
@@ -198,7 +197,8 @@ class LatestReader(RecordReader):
         return sorted({*self.bounds.compacted, *super()._list_compacted()})
 
     def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
-        return self._drop_reported(super()._read_steps(*arguments))
+        for event in super()._read_steps(*arguments):
+            yield from self._select_unreported(event) if isinstance(event, MissingRecords) else (event,)
 
     def _requested_of(self, log: PartitionLog) -> Selection:
         """The end offsets of the first run are not the user's choice, so they hide no note."""
@@ -231,12 +231,9 @@ class LatestReader(RecordReader):
         unreported = (rest for item in missing for rest in _subtract(item, self._skipped))
         return [replace(item, detail=f"{item.detail}; {_MAY_BE_WRONG}") for item in unreported]
 
-    def _drop_reported[T](self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
-        for item in items:
-            if not isinstance(item, MissingRecords):
-                yield item
-            elif item.stop is not None or item not in self._find_scanned_missing(item.partition):
-                yield from _subtract(item, self._scanned_missing)
+    def _select_unreported(self, missing: MissingRecords) -> Iterator[MissingRecords]:
+        if missing.stop is not None or missing not in self._find_scanned_missing(missing.partition):
+            yield from _subtract(missing, self._scanned_missing)
 
     def _describe_state(self) -> Iterator[NotCovered]:
         if not self._archived:

@@ -234,7 +234,7 @@ class RecordReader:
         with self.task_group() as group:
             self._load_first_steps(group)
             pieces = PieceReader(self.bucket, group, self.plans, self.selection, open_segment=self._open_segment)
-            merge = TimeMerge(partitions, render)
+            merge = TimeMerge(partitions, render, self._select_unreported)
             for item in TimeOrderedRead(self.plans, pieces, merge, self._check_end, self._filter):
                 if isinstance(item, PartitionEnd):
                     self._unfinished.remove(item.partition)
@@ -245,6 +245,9 @@ class RecordReader:
                         return
                     remaining -= len(item)
                 yield item
+
+    def _select_unreported(self, missing: MissingRecords) -> Iterator[MissingRecords]:
+        yield missing
 
     def gaps(self) -> Iterator[MissingRecords]:
         """Yield the missing ranges that are known without a download."""

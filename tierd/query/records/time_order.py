@@ -133,11 +133,16 @@ class _Waiting:
 class TimeMerge:
     """Receives the events of all partitions, and releases their output once no earlier record can follow.
 
-    Partitions are identified by their position in *partitions*.
+    Partitions are identified by their position in *partitions*. *select_missing* returns what to report of a range.
     """
 
-    def __init__(self, partitions: Sequence[int], render: Renderer) -> None:
-        self._partitions, self._render = partitions, render
+    def __init__(
+        self,
+        partitions: Sequence[int],
+        render: Renderer,
+        select_missing: Callable[[MissingRecords], Iterable[MissingRecords]],
+    ) -> None:
+        self._partitions, self._render, self._select_missing = partitions, render, select_missing
         self.floors_ms = dict.fromkeys(range(len(partitions)), BEFORE_ALL_MS)
         """The earliest time by which each unfinished partition can sort its next record. The caller may raise it."""
         self._waiting: list[_Waiting] = []
@@ -155,11 +160,12 @@ class TimeMerge:
     def add(self, number: int, event: Event) -> None:
         """Raises DiskFull."""
         if isinstance(event, MissingRecords):
-            last = self._last_missing.get(number)
-            if last and isinstance(last.item, MissingRecords) and continues(last.item, event):
-                last.item = replace(last.item, stop=event.stop)
-            else:
-                self._last_missing[number] = self._push(self._floor_key(number), event)
+            for missing in self._select_missing(event):
+                last = self._last_missing.get(number)
+                if last and isinstance(last.item, MissingRecords) and continues(last.item, missing):
+                    last.item = replace(last.item, stop=missing.stop)
+                else:
+                    self._last_missing[number] = self._push(self._floor_key(number), missing)
         elif event.records:
             self._last_missing.pop(number, None)
             self._add_records(number, event)

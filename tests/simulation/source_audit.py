@@ -193,7 +193,8 @@ def has_cause(ledger, report):
         case "tombstones":
             is_old_enough = kernel.now_ms - START_US // 1000 >= ledger.cluster.delete_retention_ms
             has_unknown_age = kernel.has_had_wrong_clock or partition.topic in ledger.undated
-            may_seem_old = is_old_enough or has_unknown_age
+            has_unknown_retention = partition.topic.is_deleted  # Kafka no longer describes it
+            may_seem_old = is_old_enough or has_unknown_age or has_unknown_retention
             return partition.topic.is_compacted and may_seem_old and has_removals
         case "transaction_unknown" | "transaction outcome":
             return has_removals and any(item.transaction is not None for item in items)

@@ -146,13 +146,13 @@ def test_each_key_keeps_the_latest_of_its_ends():
     assert [keys.selects(*record) for record in asked] == [True, False, True, False, False, False]
 
 
-def test_unknown_segment_is_deleted_only_if_another_has_its_offsets(tmp_path):
+def test_unknown_segment_is_kept_if_it_may_be_the_only_copy_of_archived_records(tmp_path):
     async def scenario(log):
         await write_segments(log, b"a")
         (committed,) = list_logs(log)
         folder = committed.rpartition("/")[0]
-        covered, uncovered = (f"{folder}/{base:020}-{str(base) * 21}A.log" for base in (1, 2))
-        for key in (covered, uncovered):
+        covered, abandoned, uncovered = (f"{folder}/{base:020}-{str(base) * 21}A.log" for base in (1, 2, 3))
+        for key in (covered, abandoned, uncovered, uncovered.replace(".log", ".rsm-manifest")):
             log.store.put(key, b"", crc32c=0)
 
         result = await erase(log, b"gone", stop=4)

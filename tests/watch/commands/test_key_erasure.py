@@ -13,12 +13,14 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import TierdError
+from tierd.base.ids import Uuid
 from tierd.query.archive_reader import ArchiveReader
 from tierd.query.key_indexer import index_topic
 from tierd.remote.crc import crc32c
 from tierd.remote.format.key_erasures import EndState
 from tierd.remote.format.node_reports import put_node
 from tierd.remote.format.rewrites import is_thinned
+from tierd.remote.object_keys import ObjectKind
 from tierd.tiering.erase.plan import EraseTarget
 from tierd.tiering.interface.options import ERASURE_CHECK_INTERVAL_MS
 from tierd.watch.commands.key_erasure_command import KeyErasureCommand, describe_results
@@ -302,6 +304,18 @@ async def test_sources_of_a_displaced_merge_are_not_kept_as_the_only_copy(watche
     (detail,) = await work(watched)
     assert "no leader can rewrite; `tierd erase orders.displaced-" in detail
     assert ["displaced" in key for key in search(watched)] == [True]
+
+
+@with_watched_replica()
+async def test_upload_that_an_earlier_leader_abandoned_after_the_end_is_deleted(watched):
+    append(watched)
+    await watched.cycle()
+    append(watched, roll=False)
+    (segment,) = watched.segments
+    abandoned = KEYS.segment(replace(segment.name, base=3, segment_id=Uuid(b"x" * 16)), ObjectKind.LOG)
+    watched.store.put(abandoned, MARKER, crc32c=crc32c(MARKER))
+    await record(watched)
+    assert (await work(watched), search(watched)) == ([], [])
 
 
 @with_watched_replica()

@@ -22,7 +22,7 @@ from tierd.reader.segments.log_stream import remote_batches
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.format.head_pages import segment_tag
 from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure
-from tierd.remote.object_keys import SegmentName
+from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.stores.factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.compaction.archive_cleaner import Removal, RewrittenGroup
@@ -192,6 +192,11 @@ class PartitionKeyEraser:
         known = {row.remote.segment_id for row in rows}
         unknown = {name for name in listed.names.values() if name.segment_id not in known}
         stored = {listed.names[key] for key in listed.current}
+        # An upload after the remote end offset that has no manifest never counted, so nothing was released for it.
+        end, keys = catalog.copied_to(part), context.bucket.keys
+        stored = {
+            name for name in stored if name.base < end or keys.segment(name, ObjectKind.MANIFEST) in listed.current
+        }
         needed = {name for name in unknown & stored if not covers(replaceable, name.base, name.base + 1)}
         doomed = {row.remote.segment_id for row in unused} | {name.segment_id for name in unknown - needed}
         run.is_settled &= len(due) == len(unused)

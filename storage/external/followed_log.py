@@ -274,7 +274,8 @@ class FollowedLog(Log):
     def _validate_segment(self, at: int) -> bool:
         """Measure a closed segment before its first use. Kafka's files are never repaired."""
         segment = self._segments[at]
-        measure_closed_segment(segment)
+        is_pin = self._files is not None and segment.directory != self._files.directories[0]
+        measure_closed_segment(segment, self._segments[at + 1].base if is_pin else None)
         self._check_time_index(segment)
         segment.checked = True
         return True

@@ -83,13 +83,16 @@ def _belongs_to_topic(directory: Path, topic_id: Uuid, identity: str | None) -> 
     return read_topic_id(directory) in (None, topic_id)
 
 
-def measure_closed_segment(segment: Segment) -> None:
-    """Set the size and append time of a closed segment, without any preallocated space. Raises OSError."""
+def measure_closed_segment(segment: Segment, stop: int | None) -> None:
+    """Set the size and append time of a closed segment, without any preallocated space. Raises OSError.
+
+    A pin needs *stop*, the base offset of the next segment, because Kafka's cleaner may have joined the two.
+    """
     with segment.handle.path.open("rb", buffering=0) as file:
         stat = os.fstat(file.fileno())
         tail = os.pread(file.fileno(), _TAIL_BYTES, max(stat.st_size - _TAIL_BYTES, 0))
     segment.size_bytes, segment.append_ms = stat.st_size, stat.st_mtime_ns // 1_000_000
-    if tail and not any(tail):
+    if stop is not None or (tail and not any(tail)):
         files = (
             segment.marked_files
             if isinstance(segment, _MarkedSegment)
@@ -98,6 +101,10 @@ def measure_closed_segment(segment: Segment) -> None:
         extent = measure_segment(files)
         if extent.damage is None:
             segment.size_bytes = extent.valid_bytes
+        if stop is not None and extent.next_offset > stop:
+            with segment.handle.path.open("rb", buffering=0) as file:
+                later = (found[0] for found in _batches(file.fileno(), 0, segment.size_bytes) if found[2] >= stop)
+                segment.size_bytes = next(later, segment.size_bytes)
 
 
 def detect_txn_index(segment: Segment) -> None:

@@ -201,6 +201,23 @@ def test_pinned_segments_replace_those_that_kafka_deleted(pair: FollowedLogPair,
     assert pair.log.local_start == 0
 
 
+def test_pin_that_the_cleaner_has_joined_with_later_pins_repeats_no_offset(
+    pair: FollowedLogPair, tmp_path: Path
+) -> None:
+    fill(pair.writer, 60)
+    pins = tmp_path / "pins"
+    pins.mkdir()
+    pair.pins = (pins,)
+    first, second, *_ = closed = pair.writer._segments.closed
+    joined = first.handle.path.read_bytes() + second.handle.path.read_bytes()
+    pair.catch_up()
+    before = slice_bytes(pair.writer, 0)
+    for path in (path for segment in closed[:3] for path in segment.files() if path.exists()):
+        path.rename(pins / path.name)
+    (pins / first.handle.path.name).write_bytes(joined)
+    assert slice_bytes(pair.log, 0) == before
+
+
 def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: FollowedLogPair) -> None:
     fill(pair.writer, 20)
     pair.set_remote_range(50)

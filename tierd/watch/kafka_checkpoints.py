@@ -65,10 +65,10 @@ def read_cleaned_end(replica: Replica) -> int:
     return _read(path).get(replica.name, 0) if path_exists(path) else 0
 
 
-def stat_snapshot_ms(replica: Replica, offset: int) -> int | None:
-    """Return when the replica's log ended at *offset*, if it has a producer snapshot there. Raises OSError."""
+def stat_snapshot_ms(directory: Path, offset: int) -> int | None:
+    """Return when the log in *directory* ended at *offset*, if it has a producer snapshot there. Raises OSError."""
     with suppress(FileNotFoundError):
-        return (replica.directory / file_names.snapshot_file(offset)).stat().st_mtime_ns // 1_000_000
+        return (directory / file_names.snapshot_file(offset)).stat().st_mtime_ns // 1_000_000
     return None
 
 

@@ -58,6 +58,16 @@ async def test_records_before_a_hidden_election_are_unverified(watched, log_star
 
 
 @with_watched_replica()
+async def test_pins_before_a_gap_that_begin_with_a_new_epoch_at_the_archived_end_may_hide_an_election(watched):
+    await truncate_archived(watched)
+    expire(watched.replica, 6)
+    await pin_without_bucket(watched)
+    write(watched.replica, 2, 2)
+    expire(watched.replica, 12)
+    assert await restart(watched) == [("orders", 0, 0, 6, "continuity")]
+
+
+@with_watched_replica()
 async def test_pins_reveal_an_election_that_retention_has_passed(watched):
     await truncate_archived(watched)
     await pin_without_bucket(watched)

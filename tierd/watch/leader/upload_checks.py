@@ -70,6 +70,9 @@ class UploadChecks:
         epochs = self.epochs
         if next_offset < epochs[0].start and (run := select_contiguous(pinned.closed, next_offset)):
             epochs = await asyncio.to_thread(read_batch_epochs, pinned.directory, run) or epochs
+            if self._has_new_epoch_after(last, epochs) and await self._may_be_reached_again(pinned.directory, end):
+                await self.record_doubtful(epochs, last.offset + 1)
+                return
         is_epoch_trimmed = last.epoch < epochs[0].epoch
         was_compared = is_epoch_trimmed and any(entry.epoch == epochs[0].epoch for entry in self.earlier_epochs)
         if is_continued(epochs, last) or (was_compared and is_continued(self.earlier_epochs, last)):
@@ -84,21 +87,28 @@ class UploadChecks:
         That is routine while the partition is idle. With newer records, it may hide a truncation.
         """
         last = await self._find_last_record()
-        if last is None or not begins_after(self.epochs, last) or self.epochs[0].start != last.offset + 1:
+        if last is None or not self._has_new_epoch_after(last, self.epochs):
             return
-        was_compared = any(entry.epoch == self.epochs[0].epoch for entry in self.earlier_epochs)
-        if not was_compared and await self._may_have_regrown_past(last.offset + 1):
+        if await self._may_have_regrown_past(last.offset + 1):
             await self.record_doubtful(self.epochs, last.offset + 1)
 
+    def _has_new_epoch_after(self, last: LastRecord, epochs: Sequence[EpochStart]) -> bool:
+        """Return whether *epochs* begin just after *last*, with one that no writer has compared with the archive."""
+        is_adjacent = begins_after(epochs, last) and epochs[0].start == last.offset + 1
+        return is_adjacent and all(entry.epoch != epochs[0].epoch for entry in self.earlier_epochs)
+
     async def _may_have_regrown_past(self, end: int, compared_ms: int = 0) -> bool:
-        """Return whether the log has records after the archive's *end*, and may have been truncated below it first.
+        """Return whether the log has records after the archive's *end*, and may have been truncated below it first."""
+        has_later = await asyncio.to_thread(self._read_log_end) > end
+        return has_later and await self._may_be_reached_again(self.replica.directory, end, compared_ms)
+
+    async def _may_be_reached_again(self, directory: Path, end: int, compared_ms: int = 0) -> bool:
+        """Return whether the log or the pins in *directory* may have reached *end* again after a truncation.
 
         A truncation deletes the producer snapshots after it. So there was none if the snapshot at *end* dates from a
         time at which the log matched the archive: up to *compared_ms*, or the recovery point.
         """
-        if await asyncio.to_thread(self._read_log_end) <= end:
-            return False
-        reached_ms = await asyncio.to_thread(stat_snapshot_ms, self.replica, end)
+        reached_ms = await asyncio.to_thread(stat_snapshot_ms, directory, end)
         if reached_ms is None:
             return True
         if reached_ms <= compared_ms:

@@ -118,6 +118,8 @@ class LogCleaner:
         """Return the partition with the highest dirty ratio among those that are due for cleaning."""
         if self._generation != self._partitions.generation:
             self._generation = self._partitions.generation
+            for partition in (item for item in self._compacted if not item.log.settings.compacted):
+                partition.log.compaction.problem = None
             self._compacted = [partition for partition in self._partitions if partition.log.settings.compacted]
         best: tuple[float, Partition] | None = None
         async for partition in iter_yielding(self._compacted, _PARTITIONS_PER_YIELD):

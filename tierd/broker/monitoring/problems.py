@@ -95,7 +95,7 @@ def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[Probl
         yield ProblemKind.FROZEN, f"offset {frozen.offset}: {frozen.detail}"
     if partition.is_remote_unavailable(now_ms):
         yield ProblemKind.REFUSED, "remote reads have gone unanswered for 30 s, so fetches fail"
-    if local_log.settings.compacted and (reason := local_log.compaction.problem) is not None:
+    if (reason := local_log.compaction.problem) is not None:
         yield ProblemKind.UNCLEANABLE, f"compaction failed: {reason}"
 
 

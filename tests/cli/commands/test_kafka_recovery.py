@@ -87,7 +87,7 @@ def test_dropped_transactions_are_named(restore: Restore) -> None:
     assert f"{line}it is aborted\nrestored to " in restore(*words).out
 
 
-def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
+def test_resumed_restore_replaces_its_marker_by_a_later_commit(
     restore: Restore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first run is recorded like a plain one of release 0.4.0, and the plain command keeps that choice."""
@@ -96,8 +96,8 @@ def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
     restore.archive.upload()
     document = restore.json("--kafka")
     assert ends(document) == {"idle": 0, "orders": 4, "payments": 3}
-    assert [(row["markers"], row["lost"]) for row in document["partitions"]] == [(0, []), (0, []), (1, [])]
-    assert len(document["dropped_transactions"]) == 1
+    assert [(row["markers"], row["lost"]) for row in document["partitions"]] == [(0, [])] * 3
+    assert not document["dropped_transactions"]
 
 
 def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:

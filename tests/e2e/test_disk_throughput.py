@@ -119,7 +119,7 @@ def link(minio_server):
     "size", [SMALL, pytest.param(LARGE, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])], ids=["small", "large"]
 )
 def test_writes_are_refused_only_because_of_an_outage(tmp_path, minio_bucket, link, size):
-    bucket = minio_bucket.with_prefix(f"throughput-{size.partitions}").via_proxy(link.endpoint)
+    bucket = minio_bucket.with_prefix(tmp_path.name).via_proxy(link.endpoint)
     with mounts.ext4(tmp_path / "disk", size.disk_bytes, "-b", "4096") as disk:
         data, etc = disk.path / "data", tmp_path / "etc"
         words = ["--dir", str(etc), "--data", str(data), "--remote", bucket.url, "--user", "root", *bucket.set_args]

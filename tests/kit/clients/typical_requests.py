@@ -38,7 +38,6 @@ class TypicalRequests:
         for kind in (0, 1):  # Kafka creates its internal topics now.
             self._call(ApiKey.FIND_COORDINATOR, 3, key="k", key_type=kind)
         self._group = self._create_offsets()
-        self._consumer = self._join_consumer()
         self._transaction = self._begin_transaction()
 
     def begin(self, prefix: str) -> None:
@@ -158,7 +157,7 @@ class TypicalRequests:
         }
 
     def consumer_group_describe(self):
-        return {"group_ids": [self._consumer], "include_authorized_operations": True}
+        return {"group_ids": [self._join_consumer()], "include_authorized_operations": True}
 
     # --- transactions ------------------------------------------------------------------------------------------------
     def init_producer_id(self):

@@ -6,7 +6,6 @@ from typing import Any
 from tierd.daemon.control.context import EXIT_CODES, CommandContext, report_progress
 from tierd.daemon.control_socket import Progress, Request, Response
 from tierd.daemon.tierer import messages as m
-from tierd.daemon.tierer.client import abort_on_error
 from tierd.daemon.topics.description import UnknownTopic
 from tierd.tiering.interface.command_results import CommandOutcome
 from tierd.tiering.rewrite.rewriter import RewriteResult
@@ -24,8 +23,7 @@ async def compact(context: CommandContext, request: Request, progress: Progress)
         selected = [partition for partition in broker.partitions if topic in (None, partition.name.topic)]
         local_errors = await cleaner.clean_now(selected)
         await broker.housekeeping.catch_up()
-    work = tierer.run_command(m.compact(topic, dry=dry_run), report_progress(progress))
-    result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
+    result = await tierer.run_while_responsive(m.compact(topic, dry=dry_run), report_progress(progress))
     outcome, detail = result.outcome, result.detail
     if local_errors and not detail:
         outcome, detail = CommandOutcome.FAILED, local_errors[0]

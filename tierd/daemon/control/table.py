@@ -28,7 +28,7 @@ from tierd.daemon.reporting import CoverageReporter
 from tierd.daemon.status.document import collect_status
 from tierd.daemon.status.queries import build_fleet_status, export_failures, query_cost
 from tierd.daemon.tierer import messages as m
-from tierd.daemon.tierer.client import TiererClient, abort_on_error
+from tierd.daemon.tierer.client import TiererClient
 from tierd.daemon.topics.commands import TopicCommands
 from tierd.remote.format.failures import Operation
 from tierd.status.summary import TIERER_UNRESPONSIVE
@@ -221,8 +221,7 @@ async def report_status(context: CommandContext, erase: EraseCommand, request: R
 async def sweep(context: CommandContext, request: Request, progress: Progress) -> Response:
     dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
     tierer = context.require_tierer()
-    work = tierer.run_command(m.sweep_bucket(dry=dry_run, purge=purge), report_progress(progress))
-    result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
+    result = await tierer.run_while_responsive(m.sweep_bucket(dry=dry_run, purge=purge), report_progress(progress))
     return Response(
         {
             "outcome": str(result.outcome),

@@ -27,7 +27,7 @@ from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.keys import KeyErasureOutcome, KeyErasures
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
 from tierd.daemon.tierer import messages as m
-from tierd.daemon.tierer.client import TiererClient, abort_on_error
+from tierd.daemon.tierer.client import TiererClient
 from tierd.storage.format.file_names import is_topic
 from tierd.tiering.erase.plan import (
     ErasePlan,
@@ -121,12 +121,11 @@ class EraseCommand:
         self, target: EraseTarget, keys: Sequence[bytes], progress: Progress, *, dry_run: bool
     ) -> Response:
         """Watch mode needs no journal, because every node follows the record in the bucket."""
-        tierer = self._tierer
-        assert tierer is not None
+        assert self._tierer is not None
         plan = await self._plan(target, None, dry_run=dry_run)
         call = m.erase_keys_in_cluster(target, plan, tuple(keys), dry=dry_run)
-        work = tierer.run_command(call, lambda count: progress({"awaited_partitions": count}))
-        outcomes = {target: KeyErasureOutcome(await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason))}
+        result = await self._tierer.run_while_responsive(call, lambda count: progress({"awaited_partitions": count}))
+        outcomes = {target: KeyErasureOutcome(result)}
         plans = {target: replace(plan, remainders=())}
         response = self._respond_to_keys(target, len(keys), plans, outcomes, (), dry_run=dry_run)
         if not dry_run:
@@ -270,8 +269,7 @@ class EraseCommand:
         self._update_hold(erasure.topic)
         local = [] if self._local is None else await self._local.erase(erasure)
         if tierer is not None:
-            work = tierer.run_command(m.erase_objects(erasure), report)
-            result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
+            result = await tierer.run_while_responsive(m.erase_objects(erasure), report)
         remainders = [*local, *result.remainders]
         if result.is_settled and not any(map(_needs_retry, remainders)):
             await asyncio.to_thread(self._journal.remove, erasure)

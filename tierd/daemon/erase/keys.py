@@ -22,7 +22,7 @@ from tierd.daemon.erase.journal import KeyErasureJournal
 from tierd.daemon.erase.local_keys import LocalKeys
 from tierd.daemon.erase.local_logs import LocalLogs
 from tierd.daemon.tierer import messages as m
-from tierd.daemon.tierer.client import TiererClient, abort_on_error
+from tierd.daemon.tierer.client import TiererClient
 from tierd.remote.format.key_erasures import ErasureEnd, KeyErasure, OriginalEnd
 from tierd.remote.format.views import ClaimState
 from tierd.storage.log.log import Log
@@ -131,8 +131,7 @@ class KeyErasures:
         local = await self._local.erase_files(erasure)
         if tierer is not None:
             await tierer.call_while_responsive(m.record_key_erasure(erasure))
-            work = tierer.run_command(m.erase_keys(erasure, tuple(plain_keys)), report)
-            outcome.result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
+            outcome.result = await tierer.run_while_responsive(m.erase_keys(erasure, tuple(plain_keys)), report)
         outcome.result = result = replace(outcome.result, remainders=(*local, *outcome.result.remainders))
         failures = [item for item in result.remainders if item.failed]
         if failures:

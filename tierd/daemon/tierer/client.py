@@ -231,6 +231,12 @@ class TiererClient:
         self._require_ready()
         return await self.rpc.stream(request, report)
 
+    async def run_while_responsive[Reply, Update](
+        self, request: Request[Reply, Update], report: Callable[[Update], None]
+    ) -> Reply:
+        """Like `run_command`, but raise WaitAborted if the tierer stops answering heartbeats meanwhile."""
+        return await abort_on_error(self.run_command(request, report), lambda: self.heartbeat.unresponsive_reason)
+
     async def query_upload_status(self) -> dict[PartitionId, RemoteStatus]:
         """Return the status of the partitions that the tierer uploads. Fail at once if it is unresponsive."""
         self._require_ready()

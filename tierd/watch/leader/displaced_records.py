@@ -15,7 +15,7 @@ from typing import Any
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import uncovered
+from tierd.base.offset_ranges import covers, uncovered
 from tierd.base.text import format_topic_command
 from tierd.config.topic_settings import MIB
 from tierd.reader.catalog.overlap_resolution import epoch_at
@@ -276,7 +276,7 @@ def _has_records_of(head: Head, segment: RemoteSegment) -> bool:
     """
     last = segment.next_base - 1
     entries = [entry for entry in head.entries if segment.base < entry.next_base and entry.base <= last]
-    if uncovered([(entry.base, entry.next_base) for entry in entries], segment.base, segment.next_base):
+    if not covers([(entry.base, entry.next_base) for entry in entries], segment.base, segment.next_base):
         return False
     return epoch_at(entries[-1].epochs, last) == epoch_at(segment.epochs, last)
 

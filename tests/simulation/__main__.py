@@ -118,7 +118,7 @@ def simulate(scenario, seed, arguments, root):
 
     def run_seed():
         name, _, variant = scenario.partition("+")
-        ClusterHosts.has_rewrites = bool(variant)
+        ClusterHosts.has_rewrites = bool(variant) and name == "watch"
         if variant == "keys":
             key_erasing.install(random.Random(f"keys {seed}"))
         if variant == "rewrites" or (variant == "keys" and name in _WITH_REWRITES and seed % 2):

@@ -20,7 +20,7 @@ class ClusterHosts(Hosts):
     """A subclass sets `ledger` and `workload`."""
 
     has_rewrites = False
-    """Whether the seed replaces segments all the time, after which the key index is built again."""
+    """Whether several nodes replace segments all the time, and build the key index again after that."""
 
     def __init__(self, rng, root, brokers=None):
         super().__init__(rng, root)

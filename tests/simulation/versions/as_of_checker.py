@@ -137,7 +137,8 @@ class AsOfChecker:
     def _check_omission(self, result, entry, place, time_ms):
         if entry.removed_by is not None:
             return
-        is_erased_with_wal = entry.damaged_by is not None and result.warns_of_wal_end
+        has_erased_keys = any(erasure.topic == entry.topic for erasure in self._ledger.key_erasures)
+        is_erased_with_wal = has_erased_keys and entry.damaged_by is not None and result.warns_of_wal_end
         if not (result.missing.covers(*place) or is_erased_with_wal):
             raise Violation(f"15: {entry} is silently omitted by {result}")
         if not self._may_be_purged(time_ms) and entry.damaged_by is None:
